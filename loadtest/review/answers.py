@@ -248,16 +248,10 @@ def list_losses(review: Review) -> list[str]:
     )
 
 
-def judge_peak(peak: Review, old: str, main: Review) -> list[str]:
-    """Say what the failures of a review at a higher rate did, and how near capacity that is."""
+def judge_peak(peak: Review, old: str) -> list[str]:
+    """Say what the failures of a review at a higher rate did."""
     comparison = Comparison.of(peak, old if old in peak.systems else "")
     load = f"These runs were planned at {peak.rate:,.0f} requests/s."
-    new = main.systems.get(peak.design)
-    if new and new.capacity:
-        bound = "at most " if new.capacity_limits else ""
-        load += (
-            f" That is {bound}{peak.rate / new.capacity.median:.0%} of the new design's capacity."
-        )
     sentences = [
         # It may share its ledgers with a forced failover, which is charged with any loss.
         comparison.compare_failure(scenarios.LEADER, "the leader crashes"),

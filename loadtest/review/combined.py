@@ -2,6 +2,9 @@
 
 Own runs replace the published runs of the same scenario on the same topology, so no figure pools
 the two. An own run that was measured under other conditions is reported as unused.
+
+An own capacity replaces the published capacities of every topology. Even the same share of a core
+is worth more or less on another processor.
 """
 
 from __future__ import annotations
@@ -54,6 +57,10 @@ def combine(
     topologies = plan.all_topologies()
     reasons = [_other_setting(run, plan) or _other_topology(run, topologies) for run in own_runs]
     runs = [run for run, reason in zip(own_runs, reasons, strict=True) if reason is None]
+    has_own_capacity = any(run.capacity for run in runs)
+    if has_own_capacity:
+        published_runs = [run.without(CAPACITY) for run in published_runs]
+        estimated = [(run, origin) for run, origin in estimated if not run.capacity]
     origins: dict[str, dict[str, Origin]] = {name: {} for name in topologies}
     for run in _not_replaced(published_runs, tuple(runs)):
         is_as_measured = run.topology == topologies[run.name]
@@ -70,7 +77,8 @@ def combine(
     unused = Counter(filter(None, reasons))
     # Nobody asked to measure an estimated column, so its gaps leave the review complete.
     gaps = [each for job in plan.missing(runs) if job.name not in added for each in job.batch]
-    if plan.rtt_ms != published_rtt_ms:  # a capacity cannot be estimated for another round trip
+    # A published capacity holds neither for another round trip, nor beside an own one.
+    if plan.rtt_ms != published_rtt_ms or has_own_capacity:
         gaps = [each for each in gaps if each is not CAPACITY]
     return dataclasses.replace(
         review,

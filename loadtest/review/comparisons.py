@@ -9,7 +9,7 @@ from typing import Final
 from deploy.bilingual import same
 from loadtest.client.services import OFFERED
 from loadtest.reports.model import DowntimeEnd
-from loadtest.review import words
+from loadtest.review import capacity, words
 from loadtest.review.completion import with_borrowed
 from loadtest.review.observations import list_releases
 from loadtest.review.scenarios import CAPACITY, SCENARIOS, STEADY, Scenario
@@ -77,21 +77,18 @@ class Comparison:
         )
 
     def compare_capacity(self) -> str:
-        """Give the peak capacity of each system that has one, and say if it is a lower bound."""
+        """Say what the renewal costs in capacity; without the other's, give the design's alone."""
         if not self.new.capacity:
             return "The new design's peak capacity has not been measured."
-        sentence = f"The new design sustains {_format_capacity(self.new)}"
-        is_bound = bool(self.new.capacity_limits)
         if self.other and self.other.capacity:
-            sentence += f", and {self.called} {_format_capacity(self.other)}"
-            is_bound = is_bound or bool(self.other.capacity_limits)
-        sentence += f"{self.label(CAPACITY.name, self.new, self.other)}."
-        if is_bound:
-            sentence += (
-                " “At least” means that the test machine or its load generator set the limit,"
-                " so these runs do not show what the renewal costs in capacity."
-            )
-        return sentence
+            called = "the new design", self.called
+            sentence = capacity.state_cost(self.review, self.new, self.other, called).en
+        else:
+            figure = capacity.format_figure(self.new, "requests_s")
+            if node_cpu := self.review.capacity_node_cpu:
+                figure = text("with_share", figure, words.format_share(node_cpu))
+            sentence = f"The new design serves {figure.en}."
+        return f"{sentence.removesuffix('.')}{self.label(CAPACITY.name, self.new, self.other)}."
 
 
 def describe_outcome(outcome: Outcome, *, in_full: bool = False) -> str:
@@ -122,9 +119,3 @@ def describe_outcome(outcome: Outcome, *, in_full: bool = False) -> str:
 def quote_titles(names: Iterable[str]) -> str:
     """Join the titles of one or more scenarios, each in quotation marks."""
     return words.listed([text("quoted", SCENARIOS[name].title) for name in names]).en
-
-
-def _format_capacity(system: System) -> str:
-    assert system.capacity
-    rate = text("requests_s", system.capacity.median)
-    return (text("at_least", rate) if system.capacity_limits else rate).en

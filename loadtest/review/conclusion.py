@@ -10,7 +10,7 @@ from deploy.bilingual import BilingualText
 from loadtest.availability.assumptions import NETWORK_FAILOVER
 from loadtest.availability.estimate import Estimate
 from loadtest.evidence.ruling import Ruling
-from loadtest.review import third_node, words
+from loadtest.review import capacity, third_node, words
 from loadtest.review.candidates import list_candidates
 from loadtest.review.completion import with_borrowed
 from loadtest.review.cost_table import round_costs
@@ -33,6 +33,7 @@ def conclusion(
         _choice(review, decision),
         _price(decision),
         _remaining_risks(review, decision),
+        _capacity_cost(review, decision),
         third_node.explain(decision),
         _conditions(review, estimates, decision),
     ]
@@ -138,6 +139,15 @@ def _remaining_risks(review: Review, decision: Decision) -> Iterator[BilingualTe
         titles[_MAX_NAMED_FAILURES - 1 :] = [text("others", len(titles) - _MAX_NAMED_FAILURES + 1)]
     if titles:
         yield text("still_disrupt", review.design, words.listed(titles))
+
+
+def _capacity_cost(review: Review, decision: Decision) -> Iterator[BilingualText]:
+    """Yield what the whole renewal costs in capacity, if both systems have one."""
+    if not decision.old_system:
+        return
+    new, old = review.systems[review.design], with_borrowed(review, decision.old_system)
+    if new.capacity and old.capacity:
+        yield capacity.state_cost(review, new, old)
 
 
 def _gain(amount: float, shown: BilingualText) -> BilingualText:

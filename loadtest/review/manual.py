@@ -127,7 +127,7 @@ def _format_supplement(
     review = replace(summarise(plan, runs), chosen_scenarios=())
     lines = markdown.conditions(review, with_versions=with_versions)
     if name == "peak":
-        lines = _separate(answers.judge_peak(review, main.decision.old_system, main.review)) + lines
+        lines = _separate(answers.judge_peak(review, main.decision.old_system)) + lines
     else:
         downtime = replace(tables.failures(review), corner=words.text("failures"), notes=())
         for table in (downtime, tables.acquirers(review)):

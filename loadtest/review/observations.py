@@ -24,6 +24,7 @@ from loadtest.evidence.downtime import (
 )
 from loadtest.evidence.events import (
     AnyEvent,
+    CapacityMeasured,
     Injected,
     Noted,
     Observed,
@@ -35,6 +36,7 @@ from loadtest.evidence.latency import FaultLatency, Latency, around_faults, late
 from loadtest.evidence.metrics import longest_wait, measure, payments_of
 from loadtest.evidence.payments import Payment
 from loadtest.evidence.repairs import DowntimeParts, split_downtime
+from loadtest.evidence.saturation import Bottleneck
 from loadtest.evidence.usage import Limit, summarise_usage
 from loadtest.review.scenarios import CAPACITY, STEADY, Scenario
 from loadtest.runs.machine_load import MAX_IDLE_SHARE
@@ -70,15 +72,37 @@ class SteadyState(msgspec.Struct, frozen=True, tag="steady"):
 
 
 class Capacity(msgspec.Struct, frozen=True, tag="capacity"):
-    """The highest throughput with acceptable latency, in requests/s.
+    """The requests/s that a saturated leader served while every node had `node_cpu` cores.
 
-    It is a `lower_bound` unless the cluster was the limit. `limited_by` then names the limit, if
-    the run recorded it.
+    It is a `lower_bound` unless the leader used its share. `bottleneck` then names the limit, and
+    so does `limited_by` if that limit was the test's.
+
+    Results of formats 1 to 8 have neither a share nor a `bottleneck`. Their `rate` is the highest
+    that a rising load sustained, with all nodes competing for the machine.
     """
 
     rate: float
     lower_bound: bool = False
     limited_by: Limit | None = None
+    node_cpu: float | None = None
+    bottleneck: Bottleneck | None = None
+
+    @classmethod
+    def of(cls, measured: CapacityMeasured) -> Capacity:
+        """Take the figure of a drill's step, from its saturation if it has one."""
+        saturation = measured.saturation
+        if saturation is None:
+            return cls(measured.rate, measured.lower_bound, measured.limited_by)
+        if saturation.is_conclusive:
+            return cls(saturation.rate, node_cpu=saturation.node_cpu)
+        bottleneck = saturation.bottleneck or Bottleneck.UNKNOWN
+        return cls(
+            saturation.rate,
+            lower_bound=True,
+            limited_by=bottleneck.limit,
+            node_cpu=saturation.node_cpu,
+            bottleneck=bottleneck,
+        )
 
 
 class AcquirerImpact(msgspec.Struct, frozen=True):
@@ -179,6 +203,17 @@ class Run(msgspec.Struct, frozen=True):
         return self.latency_rate or self.rate
 
     @property
+    def capacity(self) -> Capacity | None:
+        """The result of the scenario `capacity`, if this run has one."""
+        found = self.observations.get(CAPACITY.name)
+        return found if isinstance(found, Capacity) else None
+
+    def without(self, scenario: Scenario) -> Run:
+        """Return this run without its result of one scenario."""
+        kept = {name: each for name, each in self.observations.items() if name != scenario.name}
+        return msgspec.structs.replace(self, observations=kept)
+
+    @property
     def was_busy(self) -> bool:
         """Whether other programs ran on the machine before, during or after this run."""
         return (self.busy_share or 0.0) > MAX_IDLE_SHARE
@@ -214,9 +249,10 @@ def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Obs
             best = latency_between(undelayed, start_ms, end_ms) or latency
             delay_ms = max(0.0, latency.p99_ms - best.p99_ms)
             found[STEADY.name] = SteadyState(latency, usage.busy_share if usage else None, delay_ms)
-    if CAPACITY in batch and verdict.course.carried and verdict.course.carried[0].rate:
-        measured = verdict.course.carried[0]
-        found[CAPACITY.name] = Capacity(measured.rate, measured.lower_bound, measured.limited_by)
+    if CAPACITY in batch and verdict.course.carried:
+        capacity = Capacity.of(verdict.course.carried[0])
+        if capacity.rate:
+            found[CAPACITY.name] = capacity
     return found | dict(_measure_impacts(evidence, batch))
 
 
@@ -399,6 +435,11 @@ def _was_forced(events: Sequence[AnyEvent]) -> bool:
 def _events_of_type(kind: type[_E], events: Sequence[AnyEvent]) -> list[_E]:
     """Return the drill events that are instances of one event class."""
     return [each for each in events if isinstance(each, kind)]
+
+
+def find_latest_node_cpu(runs: Sequence[Run]) -> float | None:
+    """Return the share of a core in the last of these runs that has a capacity, if it had one."""
+    return next((run.capacity.node_cpu for run in reversed(runs) if run.capacity), None)
 
 
 def list_releases(runs: Iterable[Run]) -> list[str]:

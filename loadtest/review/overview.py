@@ -9,7 +9,7 @@ from deploy.bilingual import BilingualText, same
 from loadtest.availability import labels
 from loadtest.availability.assumptions import MISSING_SHARE
 from loadtest.availability.estimate import Estimate
-from loadtest.review import words
+from loadtest.review import capacity, words
 from loadtest.review.candidates import list_candidates
 from loadtest.review.cells import (
     Amount,
@@ -25,7 +25,7 @@ from loadtest.review.change_table import changes
 from loadtest.review.completion import with_borrowed
 from loadtest.review.cost_table import costs
 from loadtest.review.decision import Decision
-from loadtest.review.scenarios import SCENARIOS
+from loadtest.review.scenarios import CAPACITY, SCENARIOS
 from loadtest.review.summary import Origin, Review, System
 from loadtest.review.targets import Figure, TargetStatus
 from loadtest.review.variants import ONE_SITE_APPROVALS, copies_for_both_sites
@@ -74,7 +74,7 @@ def designs(review: Review, estimates: Mapping[str, Estimate], decision: Decisio
     targets = decision.designs[review.design].targets
     is_shown = {
         "p99": "p99" in targets or any(each.p99_ms for each in systems),
-        "capacity": "capacity" in targets,
+        "capacity": "capacity" in targets or review.capacity_node_cpu is not None,
         "reduced": is_reduced,
         "reduced_cost": is_reduced,
         "cost": any(each.cost.yearly_yen is not None for each in decision.designs.values()),
@@ -82,19 +82,22 @@ def designs(review: Review, estimates: Mapping[str, Estimate], decision: Decisio
     }
     rows = [
         Row(
-            text(f"row_{key}", review.latency_rate, decision.old_system),
+            _name_row(review, decision, key),
             [each[key] for each in columns],
             text("target", words.format_target(key, decision.targets)) if key in targets else None,
         )
         for key in columns[0]
         if is_shown.get(key, True)
     ]
+    notes = list(_design_notes(review, listed, estimates, decision))
+    if is_shown["capacity"]:
+        notes += capacity.list_bounds(listed)
     return Table(
         "designs",
         text("worst_case"),
         heads,
         rows,
-        notes=list(_design_notes(review, listed, estimates, decision)),
+        notes=notes,
         background=list(_forced_failover_note(review, estimates)),
         captions={
             head.en: list(_captions(review, system, decision))
@@ -106,6 +109,13 @@ def designs(review: Review, estimates: Mapping[str, Estimate], decision: Decisio
 def head_of(decision: Decision, name: str) -> BilingualText:
     """Return the heading of a candidate's column. A partial renewal has one only as the choice."""
     return text("row_choice") if name in decision.partial_renewals else same(name)
+
+
+def _name_row(review: Review, decision: Decision, key: str) -> BilingualText:
+    """Return the title of a row in the table of designs."""
+    if key == "capacity":
+        return capacity.heading(review)
+    return text(f"row_{key}", review.latency_rate, decision.old_system)
 
 
 def _list_columns(review: Review, decision: Decision) -> list[str]:
@@ -148,8 +158,9 @@ def _cells(review: Review, system: System, decision: Decision) -> dict[str, Cell
         )
         evidence = anchor(system.name, "evidence")
         cells["tolerated"] = Cell(count, evidence, mark=mark, detail=gaps, amount=amount)
-    for key in ("rto", "rpo", "rto_overlapping", "rpo_overlapping", "p99", "capacity"):
+    for key in ("rto", "rpo", "rto_overlapping", "rpo_overlapping", "p99"):
         cells[key] = _figure_cell(review, system, key, figures[key])
+    cells["capacity"] = _capacity_cell(review, system)
     yearly = {
         "availability": availability_cell(
             assessment.downtime_s, decision.targets.availability_percent
@@ -185,9 +196,6 @@ def _figure_cell(review: Review, system: System, key: str, figure: Figure) -> Ce
     elif key == "p99":
         ends = (f"{each:,.0f}" for each in (figure.least or figure.value, figure.value))
         value = same(f"{'–'.join(dict.fromkeys(ends))} ms")
-    elif key == "capacity":
-        value = same(f"{figure.value:,.0f}/s")
-        value = text("at_least", value) if system.capacity_limits else value
     elif is_loss:
         value = text("last", labels.format_duration(figure.value)) if figure.value else text("none")
     else:
@@ -196,9 +204,20 @@ def _figure_cell(review: Review, system: System, key: str, figure: Figure) -> Ce
     cell = measured_cell(review, system, figure.scenario, value, bad=is_bad)
     if figure.value is None:
         return cell
-    unit = {"p99": "ms", "capacity": "requests/s"}.get(key, "s")
+    unit = "ms" if key == "p99" else "s"
     high = None if figure.least is None else figure.value
     return replace(cell, amount=Amount(figure.value, unit, figure.least, high))
+
+
+def _capacity_cell(review: Review, system: System) -> Cell:
+    """Build the cell of the worst run's capacity, with the range of all runs."""
+    spread = system.capacity
+    if spread is None:
+        return unmeasured_cell(system)
+    cell = measured_cell(review, system, CAPACITY.name, capacity.format_figure(system))
+    detail = same(words.span(spread)) if spread.least < spread.greatest else None
+    amount = Amount(spread.least, "requests/s", spread.least, spread.greatest)
+    return replace(cell, detail=detail, amount=amount)
 
 
 def _design_notes(
@@ -228,7 +247,8 @@ def _design_notes(
     columns = (decision.candidates[name] for name in _list_columns(review, decision))
     figures = [figure for each in columns for figure in each.figures.values()]
     if doubts := dict.fromkeys(each.doubt for each in figures if each.doubt):
-        yield text("undetermined_because", joined(text(f"doubt_{each}") for each in doubts))
+        reasons = (text(f"doubt_{each}", decision.targets.peak_per_s) for each in doubts)
+        yield text("undetermined_because", joined(reasons))
     if about_money := list(_price_sentences(decision)):
         yield words.paragraph(about_money)
 

@@ -17,8 +17,9 @@ from deploy.topology.derived import OLD_SYSTEM, resized
 from loadtest.drills.control.operators import OperatorPolicy
 from loadtest.drills.definition.built_in_topologies import is_unchanged_built_in
 from loadtest.review.combinations import Coverage, plan_runs
-from loadtest.review.observations import Impact, Run
+from loadtest.review.observations import Impact, Run, find_latest_node_cpu
 from loadtest.review.scenarios import (
+    CAPACITY,
     LOSSY_SWITCH,
     SCENARIOS,
     SITE_DURING_MAINTENANCE,
@@ -224,22 +225,30 @@ class Plan(msgspec.Struct, frozen=True):
         return OperatorPolicy.WAIT if job.waits else OperatorPolicy.FAIL_OVER
 
     def current(self, runs: Sequence[Run]) -> list[Run]:
-        """Return the `runs` that used the topology, rates and preloaded ledger now configured."""
+        """Return the `runs` that used the topology, rates and preloaded ledger now configured.
+
+        Capacities at different shares of a core are not comparable, so only those at the latest
+        share are kept. The others count as missing.
+        """
         topologies = self.all_topologies()
-        return [
+        matching = [
             self._without_other_latency(run)
             for run in runs
             if run.topology == topologies.get(run.name)
             and (run.rate, run.settled) == (self.rate, self.settled)
             and run.latency_rate in (None, self.latency_rate)
         ]
+        node_cpu = find_latest_node_cpu(matching)
+        return [
+            run.without(CAPACITY) if run.capacity and run.capacity.node_cpu != node_cpu else run
+            for run in matching
+        ]
 
     def _without_other_latency(self, run: Run) -> Run:
         """Drop a latency that a run of formats 1 to 5 took at another rate, beside its failures."""
         if STEADY.name not in run.observations or run.planned_rate == self.latency_rate:
             return run
-        failures = {name: each for name, each in run.observations.items() if name != STEADY.name}
-        return replace(run, observations=failures)
+        return run.without(STEADY)
 
     def latency_rate_of(self, job: Job) -> float | None:
         """Return the rate of a job that measures latency; None for any other job."""

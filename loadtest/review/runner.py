@@ -35,7 +35,7 @@ _BUSY_RUNS_TO_WARN: Final = 2
 # First estimates of the time left.
 _CLUSTER_S: Final = 20.0
 _FAULT_S: Final = 10.0
-_MEASURING_S: Final = {CAPACITY.name: 45.0, STEADY.name: 75.0}
+_MEASURING_S: Final = {CAPACITY.name: 25.0, STEADY.name: 75.0}
 _ABORTED: Final = f"-- {sentence(Stopped(''))}"
 _ROOT: Final = STATE / "runs" / "review"
 
@@ -73,12 +73,21 @@ def run_missing(
     A failed check is a result, and is kept whatever a later run shows. `sample_busy_share` is
     called between runs, to detect other work on the machine.
     """
-    for waits in (False, True):  # the first round shows which failures need the second
-        jobs = [job for job in store.plan.missing(store.runs) if job.waits == waits]
-        if jobs and waits:
-            log("Repeating each forced failover with an operator who waits for the repair.")
+
+    def run(jobs: list[Job], reason: str = "") -> None:
+        if jobs and reason:
+            log(reason)
         if jobs:
-            _run_queue(_JobQueue(jobs, log), store, execute, machine, sample_busy_share)
+            _run_queue(_JobQueue(list(jobs), log), store, execute, machine, sample_busy_share)
+
+    planned = [job for job in store.plan.missing(store.runs) if not job.waits]
+    run(planned)
+    # The first round shows what else is needed.
+    further = list(store.plan.missing(store.runs))
+    outdated = [job for job in further if CAPACITY in job.batch and job not in planned]
+    run(outdated, "Measuring the stored capacities again, so that all have the same CPU share.")
+    waiting = [job for job in further if job.waits]
+    run(waiting, "Repeating each forced failover with an operator who waits for the repair.")
 
 
 def _run_queue(

@@ -23,7 +23,6 @@ from loadtest.drills.steps.load import Hold, MeasureCapacity, Steady
 from loadtest.drills.steps.repair import Heal, Operators
 from loadtest.drills.steps.replication import AwaitInSync
 from loadtest.drills.steps.service import Services
-from loadtest.load.schedule import MAX_TERMINALS
 from loadtest.review import traits
 
 STANDBY_OUTAGE_S: Final = 10.0
@@ -36,8 +35,7 @@ _BASELINE_S: Final = 1.5
 _RECOVERY_TIMEOUT_S: Final = 90.0
 _PATRONI_FAILOVER_S: Final = 60.0
 _PHASE_STEP: Final = 0.618  # its multiples spread evenly over a cycle, however many there are
-_CAPACITY_RATE: Final = 2000.0  # requests/s
-_CAPACITY_LATENCY_S: Final = 0.75
+_CAPACITY_TERMINALS: Final = 1500  # enough for a long round trip; the step uses what it needs
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,7 +337,7 @@ def drill_of(
         about=" ".join(f"{each.title.en}." for each in batch),
         steps=tuple(steps),
         thresholds=Thresholds(services=0),  # a limited standby may refuse the other services
-        load=_load_of(batch, topology, rate),
+        load=_load_of(batch, rate),
         topology=name,
         on=Kind.NETNS,
         longest_s=300.0 * len(batch) + topology.operators.decide_s + delay_s + steady_s,
@@ -352,24 +350,13 @@ def _steady_duration_s(rate: float) -> float:
     return max(_MIN_STEADY_S, _STEADY_REQUESTS / rate)
 
 
-def _load_of(batch: Sequence[Scenario], topology: Topology, rate: float) -> Load:
+def _load_of(batch: Sequence[Scenario], rate: float) -> Load:
     """Return the load of a batch. Except in a fleet, the terminals share their connections."""
     if CAPACITY in batch:
-        return Load(rate, _capacity_terminals(topology))
+        return Load(rate, _CAPACITY_TERMINALS)
     if SITE_FLEET in batch:
         return Load(rate, connections=Load().terminals)
     return Load(rate)
-
-
-def _capacity_terminals(topology: Topology) -> int:
-    """Return how many terminals a capacity run needs so that latency does not limit its rate.
-
-    The ramp ends when half of them wait. At `_CAPACITY_RATE`, that allows each request
-    `_CAPACITY_LATENCY_S` and two round trips between the sites. With less, the backlog of a
-    saturated cluster would use up the terminals before its throughput visibly fell behind.
-    """
-    in_flight = _CAPACITY_RATE * (_CAPACITY_LATENCY_S + 2 * topology.rtt_ms / 1000)
-    return min(MAX_TERMINALS, round(2 * in_flight))
 
 
 def _failover_timeout_s(topology: Topology) -> float:

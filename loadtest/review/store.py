@@ -24,7 +24,7 @@ from loadtest.review.scenarios import (
     WITNESS,
 )
 
-FORMAT: Final = 8
+FORMAT: Final = 9
 RESULTS: Final = "results.json"
 EVIDENCE: Final = "evidence"
 REPORTS: Final = "reports"

@@ -14,7 +14,14 @@ from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit
 from loadtest.reports.model import DowntimeEnd
-from loadtest.review.observations import AcquirerImpact, Capacity, Impact, Run, SteadyState
+from loadtest.review.observations import (
+    AcquirerImpact,
+    Capacity,
+    Impact,
+    Run,
+    SteadyState,
+    find_latest_node_cpu,
+)
 from loadtest.review.plan import Plan
 from loadtest.review.scenarios import CAPACITY, SCENARIOS, STEADY, Scenario
 from loadtest.review.variants import Variant
@@ -193,8 +200,8 @@ class System:
     """The results of one topology. Unmeasured costs are None; `not_measured` names failures.
 
     `capacity` is only a lower bound if `capacity_limits` is not empty. It lists what limited the
-    runs instead of the cluster, with None for a limit that was not recorded. `origins` has an
-    entry for each scenario with a result.
+    runs, with None for a limit that was not the test's or was not recorded; each run has its own
+    `bottleneck`. `origins` has an entry for each scenario with a result.
     """
 
     name: str
@@ -266,6 +273,9 @@ class Review:
     `published_rtt_ms`, the round trip of the published runs, is set only with `--published`.
     The `estimated_columns` have figures from similar published topologies. The `combinations` of
     the design's changes ran only the scenarios that they cannot borrow.
+
+    Every capacity was measured with `capacity_node_cpu` cores for each node. That is None if there
+    is no capacity, or if an earlier release measured them without equal shares.
     """
 
     design: str
@@ -286,6 +296,7 @@ class Review:
     unused_runs: tuple[UnusedRuns, ...] = ()
     estimated_columns: tuple[str, ...] = ()
     combinations: tuple[str, ...] = ()
+    capacity_node_cpu: float | None = None
 
     @property
     def runs(self) -> list[Run]:
@@ -360,6 +371,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
         later_scenarios=plan.later_scenarios,
         latency_rate=plan.latency_rate,
         combinations=combinations,
+        capacity_node_cpu=find_latest_node_cpu(runs),
     )
 
 

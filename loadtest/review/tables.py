@@ -14,7 +14,7 @@ from loadtest.availability.labels import format_count
 from loadtest.client.services import OFFERED
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.model import DowntimeEnd
-from loadtest.review import modelled, words
+from loadtest.review import capacity, modelled, words
 from loadtest.review.cells import (
     Cell,
     Row,
@@ -224,28 +224,25 @@ def steady_state(review: Review) -> Table:
         Row(same(system.name), [cells.get(key) or unmeasured_cell(system) for key in keys])
         for system, cells in zip(systems, found, strict=True)
     ]
-    notes = list(words.capacity_bounds(review))
-    if "p50_ms" in keys:
-        notes.insert(0, text("latency_about", review.latency_rate))
-    return Table("summary", text("topology"), list(map(text, keys)), rows, notes)
+    notes = [text("latency_about", review.latency_rate)] if "p50_ms" in keys else []
+    if "capacity" in keys:
+        notes += [text("capacity_about"), *capacity.list_bounds(systems)]
+    heads = [capacity.heading(review) if key == "capacity" else text(key) for key in keys]
+    return Table("summary", text("topology"), heads, rows, notes)
 
 
 def _steady_cells(review: Review, system: System) -> dict[str, Cell]:
     """Build a system's cells of latency and capacity, by the keys of their headings."""
     cells = {}
-    for key, scenario, spread, unit in (
-        ("p50_ms", STEADY, system.p50_ms, " ms"),
-        ("p99_ms", STEADY, system.p99_ms, " ms"),
-        ("capacity", CAPACITY, system.capacity, "/s"),
-    ):
-        if spread is None:
-            continue
-        cell = partial(measured_cell, review, system, scenario.name)
-        median = f"{spread.median:,.0f}{unit}"
-        is_bound = scenario is CAPACITY and bool(system.capacity_limits)
-        cells[key] = cell(text("at_least", median) if is_bound else median)
-        # The range of a lower bound would suggest an upper one.
-        cells[f"{key}_range"] = cell(_NO_FIGURE if is_bound else words.span(spread))
+    for key, spread in (("p50_ms", system.p50_ms), ("p99_ms", system.p99_ms)):
+        if spread:
+            cell = partial(measured_cell, review, system, STEADY.name)
+            cells[key] = cell(f"{spread.median:,.0f} ms")
+            cells[f"{key}_range"] = cell(words.span(spread))
+    if system.capacity:
+        cell = partial(measured_cell, review, system, CAPACITY.name)
+        cells["capacity"] = cell(capacity.format_figure(system))
+        cells["capacity_range"] = cell(words.span(system.capacity))
     return cells
 
 

@@ -46,6 +46,7 @@ class Doubt(enum.StrEnum):
     BUSY = "busy"  # the delay that was measured explains the miss
     STRADDLED = "straddled"
     NO_CAPACITY = "no_capacity"
+    SERVER_SIZE = "server_size"  # the peak is above the capacity at the test's share of a core
     REDUCED_LOAD = "reduced_load"
     SATURATED = "saturated"
     NOT_FORCED = "not_forced"
@@ -53,7 +54,7 @@ class Doubt(enum.StrEnum):
     MODEL = "model"
 
 
-NOISE: Final = (Doubt.STRADDLED, Doubt.BUSY)
+NOISE: Final = (Doubt.STRADDLED, Doubt.BUSY, Doubt.SERVER_SIZE)
 """These doubts come from the test machine, so they exclude no design from the choice."""
 
 
@@ -132,7 +133,7 @@ def judge(
         _worst_figure(latencies, targets.p99_ms),
         least=min((each.value for each in latencies if each.value is not None), default=None),
     )
-    figures["capacity"] = _capacity(system, targets.peak_per_s)
+    figures["capacity"] = _capacity(review, system, targets.peak_per_s)
     return figures
 
 
@@ -196,14 +197,20 @@ def _doubt_straddle(samples: list[_Sample], noise: float) -> list[_Sample]:
     ]
 
 
-def _capacity(system: System, peak_per_s: float | None) -> Figure:
-    """Judge the sustained rate of the worst run. A lower bound can meet a peak, but not miss it."""
+def _capacity(review: Review, system: System, peak_per_s: float | None) -> Figure:
+    """Judge the capacity of the worst run.
+
+    A lower bound can meet a peak, but not miss it. Nor can a capacity at a share of a core, because
+    a larger server would serve more. Only an earlier release's search can therefore miss one.
+    """
     spread = system.capacity
     figure = Figure(spread.least, scenario=CAPACITY.name) if spread else Figure()
     if peak_per_s is None:
         return figure
     if spread and spread.least >= peak_per_s:
         return replace(figure, status=TargetStatus.MET)
+    if spread and review.capacity_node_cpu:
+        return replace(figure, status=TargetStatus.NOT_MEASURED, doubt=Doubt.SERVER_SIZE)
     if not spread or system.capacity_limits:
         return replace(figure, status=TargetStatus.NOT_MEASURED, doubt=Doubt.NO_CAPACITY)
     if spread.greatest >= peak_per_s:

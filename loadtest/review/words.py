@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -158,10 +157,7 @@ def describe(result: Observation) -> BilingualText:
     if isinstance(result, SteadyState):
         return same(f"p50 / p99: {result.latency}")
     if isinstance(result, Capacity):
-        rate = text("requests_s", result.rate)
-        if result.lower_bound:
-            return text("because", text("at_least", rate), describe_limit(result.limited_by))
-        return rate
+        return _describe_capacity(result)
     outcome = Outcome.of([result])
     parts = [downtime(outcome)]
     if result.longest_wait_ms is not None and not is_open_ended(outcome):
@@ -169,6 +165,28 @@ def describe(result: Observation) -> BilingualText:
     if result.ledgers_checked or result.lost:
         parts.append(text("lost", most_lost(outcome)))
     return joined([*parts, *side_effects(result)])
+
+
+def _describe_capacity(capacity: Capacity) -> BilingualText:
+    """Give one run's capacity with its share of a core, and the limit of a lower bound."""
+    shown = text("requests_s", capacity.rate)
+    if capacity.lower_bound:
+        shown = text("at_least", shown)
+    if capacity.node_cpu:
+        shown = text("with_share", shown, format_share(capacity.node_cpu))
+    return text("because", shown, describe_bound(capacity)) if capacity.lower_bound else shown
+
+
+def format_share(node_cpu: float) -> BilingualText:
+    """Format each node's CPU time, as in "0.3 cores for each server"."""
+    return text("one_core_each" if node_cpu == 1 else "cores_each", node_cpu)
+
+
+def describe_bound(capacity: Capacity) -> BilingualText:
+    """Say why a run's capacity is only a lower bound."""
+    if capacity.bottleneck:
+        return text("limited_by", capacity.bottleneck.label)
+    return describe_limit(capacity.limited_by)
 
 
 def headline(system: System, called: BilingualText | None = None) -> BilingualText:
@@ -348,14 +366,6 @@ def caveats(review: Review) -> Iterator[BilingualText]:
     for system in review.systems.values():
         if names := ", ".join(contradictions(system)):
             yield text("contradicted", system.name, names)
-
-
-def capacity_bounds(review: Review) -> Iterator[BilingualText]:
-    """Yield a sentence for each limit that left columns with only a lower bound of capacity."""
-    limits = {name: review.systems[name].capacity_limits for name in review.columns}
-    for limit in dict.fromkeys(chain.from_iterable(limits.values())):
-        names = ", ".join(name for name, found in limits.items() if limit in found)
-        yield text("lower_bound", names, describe_limit(limit))
 
 
 def conditions(review: Review) -> BilingualText:

@@ -61,7 +61,7 @@ def plan_of(*topologies: str, **settings: object) -> Plan:
 
 
 def run_of(job: Job) -> Run:
-    special = {"steady": SteadyState(LATENCY), "capacity": Capacity(300 + job.seed)}
+    special = {"steady": SteadyState(LATENCY), "capacity": Capacity(300 + job.seed, node_cpu=0.3)}
     special["site-during-standby-outage"] = replace(FORCED, lost=480, services=7)
     special["site-without-witness"] = OUTAGE
     if job.topology.postgres:

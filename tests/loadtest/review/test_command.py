@@ -184,7 +184,7 @@ def test_review_exits_with_1_after_a_consistency_violation(small):
         (None, ["renewed-3nod"], "did you mean"),
         (None, ["--nodes", "2,x"], "--nodes"),
         (None, ["--assumptions", "absent.toml"], "absent.toml"),
-        ('{"format": 9}', [], "has format 9"),
+        ('{"format": 10}', [], "has format 10"),
         ('{"format": 1, "pl', [], "cannot read"),
     ],
 )

@@ -205,8 +205,8 @@ def test_downtimes_straddle_a_target_only_within_the_noise(downtimes_ms, expecte
         ((Capacity(400, lower_bound=True),) * 2, "not_measured"),
     ],
 )
-def test_peak_is_judged_by_the_measured_capacity(capacities, expected):
-    runs = with_results("capacity", *capacities)
+def test_peak_is_judged_by_an_earlier_releases_search_as_it_was(capacities, expected):
+    runs = [run for run in with_results("capacity", *capacities) if run.name == DESIGN]
     assert statuses(runs, targets=Targets(peak_per_s=500)) == {"capacity": expected}
 
 

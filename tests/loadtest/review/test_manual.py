@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from loadtest.evidence.repairs import DowntimeParts
-from loadtest.evidence.usage import Limit
+from loadtest.evidence.saturation import Bottleneck
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review import manual, published
 from loadtest.review.observations import Capacity
@@ -124,14 +124,17 @@ def test_third_node_is_credited_only_with_a_measured_gain(slow, said, not_said):
 
 
 def test_capacity_is_given_for_both_designs_and_a_lower_bound_is_marked():
-    bound = Capacity(700, lower_bound=True, limited_by=Limit.MACHINE)
-    page = page_of(with_results({(NEW, "capacity"): Capacity(400), (OLD, "capacity"): bound}))
-    assert "sustains 400 requests/s, and the old design at least 700 requests/s" in page
+    new = Capacity(400, node_cpu=0.3)
+    bound = Capacity(700, lower_bound=True, node_cpu=0.3, bottleneck=Bottleneck.DISK)
+    page = page_of(with_results({(NEW, "capacity"): new, (OLD, "capacity"): bound}))
+    assert "serves 400 requests/s and the old design at least 700, so what" in page
+    assert "Capacity with 0.3 cores for each server" in section(page, "Without a failure")
+    assert Bottleneck.DISK.label.en in section(page, "Without a failure")
     assert "capacity has not been measured" not in page
 
 
 def test_failover_at_the_peak_appears_once_it_is_published():
-    runs = with_results({(NEW, "capacity"): Capacity(400)})
+    runs = completed(PLAN)
     assert "has not been measured" in section(page_of(runs), "A failover at the peak")
     peak = plan_of(OLD, NEW, rate=300, **FEW)
     published.check_publishable(peak)
@@ -139,7 +142,7 @@ def test_failover_at_the_peak_appears_once_it_is_published():
     published.save(peak, with_results({(NEW, "site"): replace(IMPACT, downtime_ms=870)}, at_peak))
     page = page_of(runs)
     answer = section(page, "A failover at the peak")
-    assert "300 requests/s. That is 75% of" in answer
+    assert "planned at 300 requests/s." in answer
     assert "active site is lost, the new design stops for 0.87 s" in answer
     assert "--rate 300 --out peak" in answer
     assert page.count("1.2.3") == 1

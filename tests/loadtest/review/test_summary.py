@@ -11,12 +11,9 @@ from msgspec.structs import replace
 from deploy.topology import DEFAULT
 from loadtest.availability.measurements import SILENT
 from loadtest.evidence.ruling import Ruling
-from loadtest.evidence.usage import REMEDIES, Limit
 from loadtest.review import tables
-from loadtest.review.observations import Capacity
 from loadtest.review.summary import Benefit, Outcome, benefit, summarise
 from loadtest.review.words import (
-    capacity_bounds,
     describe,
     downtime,
     headline,
@@ -189,20 +186,6 @@ def test_longest_wait_is_shown_beside_downtime():
         each.key: each.rows for each in tables.measured(reviewed("renewed-3node", leader=hung))
     }
     assert [str(found[key][0].cells[0]) for key in ("failures", "waits")] == ["4.20 s", "4.90"]
-
-
-@pytest.mark.parametrize("limit", [None, *Limit])
-def test_capacity_is_a_lower_bound_with_a_remedy_if_any_run_had_another_limit(limit):
-    plan = plan_of("one-site-3node", attribution=False, repeat=2)
-    runs = completed(plan)
-    last = [each for each in runs if "capacity" in each.observations][-1]
-    last.observations["capacity"] = measured = Capacity(901, limit is not None, limit)
-    review = summarise(plan, runs)
-    cells = list(map(str, tables.steady_state(review).rows[0].cells[-2:]))
-    assert cells == (["at least 601/s", "–"] if limit else ["601/s", "301–901"])
-    assert describe(measured).en.startswith("at least") is bool(limit)
-    notes = [each.en for each in capacity_bounds(review)]
-    assert [REMEDIES[limit][0] in each for each in notes] == ([True] if limit else [])
 
 
 def test_consistency_violation_in_a_topology_variant_fails_the_review():
