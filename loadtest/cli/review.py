@@ -330,5 +330,5 @@ def _update_generated_files(assumed: Assumptions) -> None:
     manual.write()
     with tempfile.TemporaryDirectory() as folder:
         page.write(results, assumed, Path(folder))
-        save_screenshot(Path(folder, page.PAGE).as_uri(), _PICTURE, "1200,1900")
+        save_screenshot(Path(folder, page.PAGE).as_uri(), _PICTURE, "1200,1975")
     click.echo(f"Updated {SHIPPED}, {manual.PAGE}, its chart and {_PICTURE}", err=True)
