@@ -199,7 +199,7 @@ def _samples(at_ms: int) -> Iterator[Line]:
         runner_cores=0.01,
         cluster_cores=dict.fromkeys(NODES, 0.25),
         memory_mib=dict.fromkeys(NODES, round(100 + at_ms / 1e6, 1)),
-        waits=tuple(CoreWait(at_ms - ago_ms, 50, 1, 2) for ago_ms in range(950, -1, -50)),
+        waits=tuple(CoreWait(at_ms - ago_ms, 50, 1, 2, 2, 1) for ago_ms in range(950, -1, -50)),
     )
 
 

@@ -97,12 +97,18 @@ class CoreWait(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     `longest_ms` is that of one server thread. `total_ms` adds up the threads that one request can
     pass through: those of the generator and of the two servers that waited most.
+
+    Those threads also run side by side, so neither figure is what a request lost. `in_path_ms` is
+    that for a request that the cluster was working on, and `in_silence_ms` for one that waited for
+    a failover. Both are None before evidence format 11.
     """
 
     at_ms: int
     span_ms: int
     longest_ms: int
     total_ms: int
+    in_path_ms: int | None = None
+    in_silence_ms: int | None = None
 
 
 class MachineSample(msgspec.Struct, frozen=True, tag="machine", tag_field="kind"):

@@ -50,8 +50,8 @@ EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
         "コアを増やすか、専用のマシンで実行してください",
     ),
     Cause.MACHINE: (
-        "waiting for a core. Stop other programs, raise a CPU quota, or use more cores",
-        "CPU の割り当て待ち。他のプログラムを停止するか、CPU クォータやコアを増やしてください",
+        "waiting for a core. Give the test more CPU time, or use a lower rate",
+        "CPU の割り当て待ち。試験に使える CPU 時間を増やすか、レートを下げてください",
     ),
     Cause.RETRIES: (
         "failed attempts, as during a failover, load shedding or the loss of a connection",

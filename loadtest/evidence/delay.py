@@ -1,10 +1,16 @@
 """The delay that the machine and the load generator were measured to add to a run.
 
-While payments complete, a request passes through several threads and queues behind others that do,
-so their waits for a core add up. In a *silence*, when none completes, nothing is passed on. Only
-the server thread that waited longest, or one pause of the generator, can then have prolonged it.
-The same holds for a request that others have long overtaken. That is why a cluster gains little
-from a busy machine if it is frozen or dead, for all payments or for some.
+Only delay that was in a request's way counts. While payments complete, that is the share of their
+time in which the threads that serve them were ready to run but had no core. It does not apply to
+the time that a request waited for a disk, a link or a timer (`response_floors`).
+
+In a *silence*, when none completes, the cluster mostly waits for a timer, and its busy threads
+serve retries. Only a few waits of one server thread, or one pause of the generator, can then have
+prolonged it. The same holds for a request that others have long overtaken. That is why a cluster
+gains little from a busy machine if it is frozen or dead, for all payments or for some.
+
+`loadtest.runs.core_waits` measures both. Evidence before format 11 has only sums of waits, which
+stand in for them, so that it keeps its verdicts.
 """
 
 from __future__ import annotations
@@ -25,10 +31,9 @@ from loadtest.client.history import (
     once_per_history,
 )
 from loadtest.evidence.payments import SLOW_MS
+from loadtest.evidence.response_floors import LOOP_TURNS as LOOP_TURNS
+from loadtest.evidence.response_floors import ResponseFloors
 from loadtest.evidence.usage import Limit
-
-LOOP_TURNS: Final = 6
-"""The turns of an event loop that a request needs. Each can delay it by the loop's lag."""
 
 _SILENCE_MS: Final = 250.0
 _OVERTAKEN_FACTOR: Final = 3
@@ -79,8 +84,15 @@ class MeasuredDelay:
     def __init__(self, history: History) -> None:
         sampled = (wait for sample in history.machine for wait in sample.waits or ())
         waits = history.scratch.store(sampled, CoreWait)
-        self._total = _Timeline(waits, lambda each: each.total_ms)
         self.longest = _Timeline(waits, lambda each: each.longest_ms)
+        self._floors: ResponseFloors | None = None
+        if waits and waits[0].in_path_ms is not None:
+            self._in_path = _Timeline(waits, lambda each: each.in_path_ms or 0)
+            self._in_silence = _Timeline(waits, lambda each: each.in_silence_ms or 0)
+            self._floors = ResponseFloors(history, self._in_path.between)
+        else:
+            self._in_path = _Timeline(waits, lambda each: each.total_ms)
+            self._in_silence = self.longest
         self._pauses = sorted((each.at_ms, each.at_ms + each.for_ms) for each in history.stalls)
         self._longest_pause_ms = max((each.for_ms for each in history.stalls), default=0.0)
         self._silences: list[tuple[float, float]] = []
@@ -96,12 +108,20 @@ class MeasuredDelay:
                     self._quickest_ms[second] = took_ms
         self._silences.append((last_ms, math.inf))
 
-    def of_wait(self, from_ms: float, to_ms: float, max_machine_ms: float = math.inf) -> Delay:
-        """Return the delay in a wait for the cluster to do something, such as elect a leader."""
+    def of_wait(self, from_ms: float, to_ms: float) -> Delay:
+        """Return the delay in a wait for the cluster to get work done, such as to catch up."""
+        return self._add_pause(from_ms, to_ms, self.longest.between(from_ms, to_ms))
+
+    def of_silence(self, from_ms: float, to_ms: float, max_machine_ms: float = math.inf) -> Delay:
+        """Return the delay in a wait for the cluster to resume, such as by electing a leader."""
+        machine_ms = min(max_machine_ms, self._in_silence.between(from_ms, to_ms))
+        return self._add_pause(from_ms, to_ms, machine_ms)
+
+    def _add_pause(self, from_ms: float, to_ms: float, machine_ms: float) -> Delay:
+        """Add what the generator's longest pause in a period exceeds the machine's delay by."""
         first = bisect_left(self._pauses, (from_ms - self._longest_pause_ms,))
         pauses = self._pauses[first : bisect_left(self._pauses, (to_ms,))]
         pause_ms = max((min(to_ms, end) - max(from_ms, start) for start, end in pauses), default=0)
-        machine_ms = min(max_machine_ms, self.longest.between(from_ms, to_ms))
         return Delay(machine_ms, max(0.0, pause_ms - machine_ms))
 
     def of_outage(self, from_ms: float, to_ms: float) -> Delay:
@@ -110,7 +130,7 @@ class MeasuredDelay:
         The retries of an outage can themselves use up a machine or its quota. Waits for a core
         therefore explain at most half of it, or `OUTAGE_MS` if that is more.
         """
-        return self.of_wait(from_ms, to_ms, max(OUTAGE_MS, (to_ms - from_ms) / 2))
+        return self.of_silence(from_ms, to_ms, max(OUTAGE_MS, (to_ms - from_ms) / 2))
 
     def of_period(self, from_ms: float, to_ms: float, lag_ms: float = 0.0) -> Delay:
         """Return the delay in a period in which a request was waiting.
@@ -120,7 +140,7 @@ class MeasuredDelay:
         machine_ms = paused_ms = unexplained_ms = 0.0
         silences = self._list_silences(from_ms, to_ms) if to_ms - from_ms >= _SILENCE_MS else ()
         for start_ms, end_ms in (*silences, (to_ms, to_ms)):
-            waited_ms = self._total.between(from_ms, start_ms)
+            waited_ms = self._in_path.between(from_ms, start_ms)
             machine_ms += waited_ms
             unexplained_ms += start_ms - from_ms - waited_ms
             if end_ms > start_ms:
@@ -133,6 +153,8 @@ class MeasuredDelay:
     def of_response(self, record: ResultRecord) -> Delay:
         """Return the delay between a request's first attempt and this result."""
         delay = self._estimate_for_response(record)
+        if self._floors and record.stages:
+            delay = _keep_floors(delay, record, self._floors)
         held_ms = record.exchange.blocked_ms + record.exchange.queued_ms if record.exchange else 0.0
         if held_ms <= delay.generator_ms:
             return delay
@@ -150,7 +172,7 @@ class MeasuredDelay:
         queue_ms = max(self._quickest_ms.get(second + step, 0.0) for step in (-1, 0, 1))
         overtaken_ms = min(record.heard_ms, record.sent_ms + SLOW_MS + _OVERTAKEN_FACTOR * queue_ms)
         queued = self.of_period(record.sent_ms, overtaken_ms, lag_ms)
-        stuck = self.of_wait(overtaken_ms, record.heard_ms, (record.heard_ms - overtaken_ms) / 2)
+        stuck = self.of_silence(overtaken_ms, record.heard_ms, (record.heard_ms - overtaken_ms) / 2)
         split = Delay(
             queued.machine_ms + stuck.machine_ms, queued.generator_ms + stuck.generator_ms
         )
@@ -162,6 +184,17 @@ class MeasuredDelay:
         for start_ms, end_ms in self._silences[first : bisect_left(self._silences, (to_ms,))]:
             if min(to_ms, end_ms) - max(from_ms, start_ms) >= _SILENCE_MS:
                 yield max(from_ms, start_ms), min(to_ms, end_ms)
+
+
+def _keep_floors(delay: Delay, record: ResultRecord, floors: ResponseFloors) -> Delay:
+    """Apply a period's delay only to the time in which a request can have needed a core."""
+    took_ms = record.heard_ms - record.sent_ms
+    backlog_ms = floors.find_backlog_ms(record)
+    working_ms = took_ms - backlog_ms - floors.find_fixed_ms(record)
+    if working_ms <= 0:
+        return Delay(backlog_ms, 0.0)
+    machine_ms = delay.machine_ms * working_ms / took_ms
+    return Delay(backlog_ms + machine_ms, min(delay.generator_ms, working_ms - machine_ms))
 
 
 def name_source(delay: Delay, samples: Sequence[MachineSample]) -> Limit:

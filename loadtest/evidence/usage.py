@@ -18,6 +18,9 @@ FULL_SHARE: Final = 0.85
 OUTSIDE_SHARE: Final = 0.25
 """Work outside the cluster takes processor time from it if it has this share of a full machine."""
 
+WORKING_SHARE: Final = 0.05
+"""Other programs were working if they used this share. An idle machine's daemons use less."""
+
 
 class Limit(enum.StrEnum):
     """Something other than the cluster that limited a run."""
@@ -33,8 +36,8 @@ REMEDIES: Final[Mapping[Limit, tuple[str, str]]] = {
         "負荷生成側で要求が遅れました。コアを増やすか、専用のマシンで実行してください",
     ),
     Limit.MACHINE: (
-        "the machine was short of CPU time; stop other programs, or use more cores",
-        "マシンの CPU 時間が不足しました。他のプログラムを停止するか、コアを増やしてください",
+        "the machine was short of CPU time; use more cores, or a lower rate",
+        "マシンの CPU 時間が不足しました。コアを増やすか、レートを下げてください",
     ),
     Limit.TERMINALS: (
         "there were too few terminals for the rate; use more",
@@ -43,6 +46,11 @@ REMEDIES: Final[Mapping[Limit, tuple[str, str]]] = {
 }
 """What each limit means and what to do about it: English, then Japanese."""
 
+SHARED_MACHINE_REMEDY: Final = BilingualText(
+    "the machine was short of CPU time; stop other programs, or use more cores",
+    "マシンの CPU 時間が不足しました。他のプログラムを停止するか、コアを増やしてください",
+)
+"""It replaces the machine's remedy if other programs were working."""
 
 BLOCKING_REMEDY: Final = "await an asynchronous library there, or make every method a plain `def`"
 

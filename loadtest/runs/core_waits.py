@@ -6,18 +6,31 @@ import os
 import time
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from statistics import fmean
-from typing import Final
+from typing import Final, NamedTuple
 
 from loadtest.client.history import CoreWait
+from loadtest.evidence.delay import LOOP_TURNS
 from loadtest.runs.cpu_quota import Quota
 
 TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
+WAIT_INTERVAL_MS: Final = 50.0
+"""How often the waits are measured."""
+
 _STEAL_COLUMN: Final = 7
 _THREADS_IN_SERIES: Final = 3  # an event loop, its network thread and its storage thread
 _SERVERS_IN_SERIES: Final = 2  # a leader and its slowest follower
+
+
+class ThreadTime(NamedTuple):
+    """A thread's time on a core and in a run queue, and how often it was given a core."""
+
+    ran_ms: float = 0.0
+    waited_ms: float = 0.0
+    turns: int = 0
 
 
 def read_core_ticks() -> list[list[int]]:
@@ -30,10 +43,37 @@ def read_core_ticks() -> list[list[int]]:
     return [ticks for number, ticks in cpus.items() if number in allowed] or list(cpus.values())
 
 
-def _read_thread_ms(file: int) -> tuple[float, float]:
-    """Return a thread's time on a core and in a run queue. Raises `OSError` if it has exited."""
-    ran_ns, waited_ns, _ = os.pread(file, 128, 0).split()
-    return int(ran_ns) / 1e6, int(waited_ns) / 1e6
+def _read_thread(file: int) -> ThreadTime:
+    """Return a thread's counters. Raises `OSError` if it has exited."""
+    ran_ns, waited_ns, turns = os.pread(file, 128, 0).split()
+    return ThreadTime(int(ran_ns) / 1e6, int(waited_ns) / 1e6, int(turns))
+
+
+def estimate_in_path_ms(threads: Collection[ThreadTime], span_ms: float) -> float:
+    """Return what a request lost in an interval in which it passed through these threads.
+
+    It is in one thread at a time. If they waited for 3 of every 4 ms in which they were ready to
+    run, it lost three quarters of the interval, however many of them waited side by side. It also
+    lost no more than they all waited, which is the bound when they are mostly idle.
+    """
+    waited_ms = sum(thread.waited_ms for thread in threads)
+    if not waited_ms:
+        return 0.0
+    ready_ms = waited_ms + sum(thread.ran_ms for thread in threads)
+    longest_ms = max(thread.waited_ms for thread in threads)  # it may have begun before
+    return min(waited_ms, max(span_ms, longest_ms) * waited_ms / ready_ms)
+
+
+def estimate_in_silence_ms(thread: ThreadTime) -> float:
+    """Return by how much a thread's waits in one interval can have put off a failover.
+
+    A thread that gets a core hundreds of times is refusing retries while a timer runs. A step of
+    the failover waits for only a few of those turns. Waits beyond the interval's length are a
+    stall, which holds up everything.
+    """
+    turns_ms = LOOP_TURNS * thread.waited_ms / max(1, thread.turns)
+    stall_ms = max(0.0, thread.waited_ms - WAIT_INTERVAL_MS)
+    return min(thread.waited_ms, turns_ms + stall_ms)
 
 
 def _list_threads(pids: Iterable[int]) -> Iterator[tuple[float, str]]:
@@ -43,7 +83,7 @@ def _list_threads(pids: Iterable[int]) -> Iterator[tuple[float, str]]:
             for thread in os.listdir(f"/proc/{pid}/task"):
                 path = f"/proc/{pid}/task/{thread}/schedstat"
                 with suppress(OSError), open(path, "rb", buffering=0) as file:
-                    yield _read_thread_ms(file.fileno())[0], path
+                    yield _read_thread(file.fileno()).ran_ms, path
 
 
 class CoreWaitMeter:
@@ -59,6 +99,7 @@ class CoreWaitMeter:
         self._generator: list[str] = []
         self._files: dict[str, int] = {}
         self._ran_ms: dict[str, float] = {}
+        self._times: dict[str, ThreadTime] = {}  # of the watched threads, when last read
         self._previous_ms: dict[Hashable, float] = {}
         self._current_ms: dict[Hashable, float] = {}
         self._at_ms = 1000 * time.monotonic()
@@ -70,6 +111,7 @@ class CoreWaitMeter:
         earlier_ms, self._ran_ms = self._ran_ms, {}
         self._servers = [self._open_busiest(pids, earlier_ms) for pids in servers]
         self._generator = self._open_busiest(generator, earlier_ms)
+        self._times = {path: times for path, times in self._times.items() if path in self._files}
 
     def close(self) -> None:
         """Close the selected threads' files."""
@@ -84,32 +126,49 @@ class CoreWaitMeter:
         for path in ranked[-_THREADS_IN_SERIES:]:
             with suppress(OSError):
                 self._files[path] = os.open(path, os.O_RDONLY)
-                self._current_ms.setdefault(path, _read_thread_ms(self._files[path])[1])
+                self._times.setdefault(path, _read_thread(self._files[path]))
         return [path for path in ranked if path in self._files]
 
     def measure(self) -> CoreWait:
         """Return the waits that have ended since the previous call."""
         from_ms, self._at_ms = self._at_ms, 1000 * time.monotonic()
         self._previous_ms, self._current_ms = self._current_ms, {}
-        servers = [list(map(self._read_wait_ms, each)) for each in self._servers]
-        longest_ms = max((ms for threads in servers for ms in threads), default=0.0)
-        total_ms = sum(sorted(map(sum, servers))[-_SERVERS_IN_SERIES:], 0.0)
-        total_ms += sum(map(self._read_wait_ms, self._generator))
-        throttled_ms = min(self._at_ms - from_ms, self._read_throttled_ms())
+        span_ms = self._at_ms - from_ms
+        servers = [list(map(self._read_growth, threads)) for threads in self._servers]
+        servers.sort(key=lambda threads: sum(thread.waited_ms for thread in threads))
+        in_path = [
+            *chain.from_iterable(servers[-_SERVERS_IN_SERIES:]),
+            *map(self._read_growth, self._generator),
+        ]
+        total_ms = sum(thread.waited_ms for thread in in_path)
+        in_path_ms = estimate_in_path_ms(in_path, span_ms)
+        throttled_ms = min(span_ms, self._read_throttled_ms())
         self.throttled_ms += throttled_ms
-        if servers:  # this machine does not delay a remote cluster
-            stolen_ticks = fmean(core[_STEAL_COLUMN] for core in read_core_ticks())
-            stolen_ms = self._growth_ms("steal", 1000 * stolen_ticks / TICKS_PER_S)
-            longest_ms += stolen_ms
-            # A throttled thread also waits in its run queue, so the two are not added.
-            total_ms = max(total_ms, throttled_ms) + stolen_ms
-        return CoreWait(*map(round, (self._at_ms, self._at_ms - from_ms, longest_ms, total_ms)))
+        if not servers:  # this machine does not delay a remote cluster
+            return CoreWait(*map(round, (self._at_ms, span_ms, 0, total_ms, in_path_ms, 0)))
+        serving = list(chain.from_iterable(servers))
+        longest_ms = max((thread.waited_ms for thread in serving), default=0.0)
+        in_silence_ms = max(map(estimate_in_silence_ms, serving), default=0.0)
+        stolen_ticks = fmean(core[_STEAL_COLUMN] for core in read_core_ticks())
+        stolen_ms = self._growth_ms("steal", 1000 * stolen_ticks / TICKS_PER_S)
+        # A throttled thread also waits in its run queue, so the two are not added.
+        return CoreWait(
+            at_ms=round(self._at_ms),
+            span_ms=round(span_ms),
+            longest_ms=round(longest_ms + stolen_ms),
+            total_ms=round(max(total_ms, throttled_ms) + stolen_ms),
+            in_path_ms=round(max(in_path_ms, throttled_ms) + stolen_ms),
+            in_silence_ms=round(max(in_silence_ms, min(longest_ms, throttled_ms)) + stolen_ms),
+        )
 
-    def _read_wait_ms(self, thread: str) -> float:
-        """Return how long a thread has waited in a run queue since the previous measurement."""
+    def _read_growth(self, thread: str) -> ThreadTime:
+        """Read a thread's counters, and return their growth since the previous measurement."""
         with suppress(OSError):
-            return self._growth_ms(thread, _read_thread_ms(self._files[thread])[1])
-        return 0.0
+            now = _read_thread(self._files[thread])
+            before, self._times[thread] = self._times.get(thread, now), now
+            ran_ms, waited_ms = now.ran_ms - before.ran_ms, now.waited_ms - before.waited_ms
+            return ThreadTime(ran_ms, waited_ms, now.turns - before.turns)
+        return ThreadTime()
 
     def _read_throttled_ms(self) -> float:
         """Return the longest time for which a quota has held its group since then."""

@@ -18,14 +18,13 @@ import psutil
 from deploy.clusters.interface import Cluster
 from loadtest.client.history import CoreWait, MachineSample
 from loadtest.client.history_file import Recorder
-from loadtest.runs.core_waits import TICKS_PER_S, CoreWaitMeter, read_core_ticks
+from loadtest.runs.core_waits import TICKS_PER_S, WAIT_INTERVAL_MS, CoreWaitMeter, read_core_ticks
 from loadtest.runs.cpu_quota import find_quotas
 
 MACHINE_HISTORY: Final = "history-machine.ndjson"
 
 _PROC: Final = Path("/proc")
 _STAT_BYTES: Final = 1024
-_WAIT_INTERVAL_S: Final = 0.05
 _GENERATOR: Final = "/generator"  # no process of a cluster has such a name
 _RUNNER: Final = "/runner"
 
@@ -169,7 +168,7 @@ def _take_samples(
         throttled_ms = meter.throttled_ms
         waits: list[CoreWait] = []
         while time.monotonic() < before.at_s + 1.0 and not stopping.is_set():
-            time.sleep(_WAIT_INTERVAL_S)
+            time.sleep(WAIT_INTERVAL_MS / 1000)
             waits.append(meter.measure())
         after = read_counters()
         owners = list_owners()

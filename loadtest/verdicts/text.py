@@ -12,6 +12,8 @@ from loadtest.evidence.usage import (
     BLOCKING_REMEDY,
     QUEUEING_REMEDY,
     REMEDIES,
+    SHARED_MACHINE_REMEDY,
+    WORKING_SHARE,
     Limit,
     Usage,
     describe_blocking_scenario,
@@ -181,4 +183,6 @@ def word_source(source: Limit, usage: Usage | None) -> BilingualText:
         return scenario or phrase("source_blocked", next(iter(usage.blocked_ms)), BLOCKING_REMEDY)
     if source is not Limit.TERMINALS and usage and usage.queued_ms:
         return phrase("source_queued", QUEUEING_REMEDY)
+    if source is Limit.MACHINE and usage and (usage.others_share or 0.0) >= WORKING_SHARE:
+        return SHARED_MACHINE_REMEDY
     return BilingualText(*REMEDIES[source])

@@ -23,8 +23,8 @@ QUIET = MachineSample(0.0, 2, 0.5, 0.02, 0.1, 0.2, 0.02, {"a1": 0.7})
 FULL_OF_OTHERS = replace(QUIET, busy_share=1.0, others_share=0.6, pressure=0.9)
 IDLE = replace(QUIET, waits=())
 BUSY = replace(FULL_OF_OTHERS, waits=())
-STARVED = replace(FULL_OF_OTHERS, waits=(CoreWait(0, 1000, 950, 2000),))
-CONTENDED = replace(FULL_OF_OTHERS, waits=(CoreWait(0, 1000, 400, 2000),))
+STARVED = replace(FULL_OF_OTHERS, waits=(CoreWait(0, 1000, 950, 2000, 1000, 950),))
+CONTENDED = replace(FULL_OF_OTHERS, waits=(CoreWait(0, 1000, 400, 2000, 1000, 400),))
 
 
 def sample_at(machine, at_ms):

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from loadtest.client import history_file
+from loadtest.client.history import GeneratorSample
 from loadtest.client.history_file import Recorder
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.evaluation import evaluate_folder
@@ -58,7 +59,13 @@ def judge(tmp_path):
         with Recorder(folder / "history-machine.ndjson") as history:
             for second in range(22):
                 sample = machine if second <= until_s else QUIET
+                if evidence_format < 11 and sample.waits:
+                    sums = tuple(
+                        replace(e, in_path_ms=None, in_silence_ms=None) for e in sample.waits
+                    )
+                    sample = replace(sample, waits=sums)
                 history.write(sample_at(sample, 1000.0 * second))
+                history.write(GeneratorSample(1000.0 * second, 0, 0.1, 1))
         return evaluate_folder(folder, thresholds, evidence_format)
 
     return judge
@@ -86,11 +93,15 @@ def judge(tmp_path):
         (STARVED, True, Ruling.FAIL),
     ],
 )
+@pytest.mark.parametrize("evidence_format", [6, 11])
 def test_miss_is_excused_only_by_enough_measured_delay(
-    judge, events, limits, machine, strict, ruling
+    judge, events, limits, machine, strict, ruling, evidence_format
 ):
     thresholds = replace(DRILL.thresholds, strict=strict, **limits)
-    assert judge(machine, *events, thresholds=thresholds, evidence_format=6).ruling is ruling
+    assert (
+        judge(machine, *events, thresholds=thresholds, evidence_format=evidence_format).ruling
+        is ruling
+    )
 
 
 def test_delay_before_an_outage_does_not_excuse_it(judge):

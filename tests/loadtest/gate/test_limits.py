@@ -56,6 +56,8 @@ def write_run(folder, profile, trouble, machine, unsent):
                 delays = trouble(due) or {}
                 sale = Request("M", "T", 1, int(due), service=1, type=Type.SALE, amount_minor=100)
                 stages = changed(HEALTHY, queue_ms=delays.get("queue_ms", 1))
+                if machine.waits:  # a node that queues for lack of a core also lags
+                    stages = changed(stages, lag_ms=stages.queue_ms / 4)
                 sent = due + delays.get("late_ms", 0)
                 heard = sent + stages.queue_ms + 4
                 result = delays.get("result", Result.OK)
