@@ -88,8 +88,8 @@ class Measurements:
     system: SystemFile | None = None
     impact: Impact | None = None
     limited_types: ByType = field(default_factory=dict)
-    type_checks: tuple[MeasuredCheck, ...] = ()
-    """The checks of the limits on types, which a ramp takes from its steps."""
+    limit_checks: tuple[MeasuredCheck, ...] = ()
+    """The checks of the limits on types, and of those that a ramp takes from its steps."""
 
 
 def measure_traffic(
@@ -103,13 +103,15 @@ def measure_traffic(
         figures=figures,
         totals=totals,
         limited_types=limited_types,
-        type_checks=tuple(check_types(limited_types, limits.by_type)),
+        limit_checks=tuple(check_types(limited_types, limits.by_type)),
     )
     if criteria.is_ramp:
         if rules.judges_each_step:
             steps, checks = ramp.judge_steps(history, figures, profile, limits, only_sent=only_sent)
             _, of_run = split_type_limits(limits.by_type)
-            measured = replace(measured, type_checks=(*checks, *check_types(limited_types, of_run)))
+            measured = replace(
+                measured, limit_checks=(*checks, *check_types(limited_types, of_run))
+            )
         else:
             steps = tuple(
                 old_steps.measure_steps(
@@ -175,7 +177,7 @@ def check_traffic(measured: Measurements, criteria: Criteria, rules: Rules) -> l
         checks = list_checks(figures, limits, measured.served_share, rules)
         checks += list_undecided_checks(figures, limits)
         checks += check_outage(measured.impact, limits.max_gap_ms)
-    checks += measured.type_checks
+    checks += measured.limit_checks
     if measured.totals is not None and criteria.totals is not None:
         checks += _check_totals(measured.totals, criteria.totals)
     if criteria.baseline:

@@ -21,6 +21,7 @@ from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.periods import (
     MIN_ELAPSED_PERCENT,
     PERIOD_METRICS,
+    JudgedPeriod,
     LoadPeriod,
     check_types_across,
     complete_limits,
@@ -104,7 +105,7 @@ def judge_steps(
     *,
     only_sent: bool = False,
 ) -> tuple[tuple[RampStep, ...], tuple[MeasuredCheck, ...]]:
-    """Return each step that a ramp began, and the run's checks of the types that decide steps.
+    """Return each step that a ramp began, and the run's checks of the limits that decide steps.
 
     `only_sent` ignores requests that were never sent.
     """
@@ -127,7 +128,23 @@ def judge_steps(
         )
         for rate, period in zip(rates, judged, strict=True)
     )
-    return steps, tuple(check_types_across(judged, limits.by_type))
+    return steps, (
+        *_check_given_limits(judged, limits),
+        *check_types_across(judged, limits.by_type),
+    )
+
+
+def _check_given_limits(
+    judged: Sequence[JudgedPeriod], limits: LoadThresholds
+) -> Iterator[MeasuredCheck]:
+    """Yield the user's limits at the highest sustained step, or else at the first step.
+
+    Scripts and JUnit reports find them among the run's checks, where they have always been.
+    """
+    given = list_given_limits(limits).keys() - _STEP_METRICS_BEFORE_FORMAT_11
+    sustained = [period for period in judged if period.is_sustained]
+    for period in sustained[-1:] or judged[:1]:
+        yield from (check for check in period.checks if check.metric in given and not check.subject)
 
 
 def _is_complete(start_s: float, end_s: float, figures: Figures) -> bool:
