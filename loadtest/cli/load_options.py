@@ -40,6 +40,8 @@ from loadtest.verdicts.type_limits import (
 
 _PROFILES: Final = {**CATALOGUE, ramp.RAMP.name: ramp.RAMP}
 _REMOVED_PROFILES: Final = {"n-minus-one": "run `kessai drill run load-at-n-minus-one`"}
+_Command = Callable[..., Any]
+
 _RATE: Final = Number(min=0, min_open=True, max=MAX_RATE)
 _LIMIT_TYPES: Final = {" ms": Duration("ms"), "%": Number(0, 100), "": Integer(min=0)}
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
@@ -290,20 +292,30 @@ def _parse_limits(texts: Sequence[str]) -> TypeLimits | None:
         raise click.BadParameter(str(problem)) from problem
 
 
+def shared_limit_options(command: _Command) -> _Command:
+    """Add the limits that load tests share with drills, under their names in `LoadThresholds`."""
+    options = (
+        *map(_limit_option, SHARED_LIMITS.values()),
+        alias_option("--max-gap-ms", "max_gap_ms"),
+        click.option(
+            "--limit",
+            "by_type",
+            metavar="TYPE.NAME=VALUE",
+            multiple=True,
+            callback=lambda context, parameter, texts: _parse_limits(texts),
+            help="A limit on one service or type of request, such as refund.max_p99_ms=300. "
+            "NAME is one of the limits above on latency or errors. Repeat it for more.",
+        ),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
 threshold_options: Final = option_group(
     "limits",
     LoadThresholds,
-    *map(_limit_option, SHARED_LIMITS.values()),
-    alias_option("--max-gap-ms", "max_gap_ms"),
-    click.option(
-        "--limit",
-        "by_type",
-        metavar="TYPE.NAME=VALUE",
-        multiple=True,
-        callback=lambda context, parameter, texts: _parse_limits(texts),
-        help="A limit on one service or type of request, such as refund.max_p99_ms=300. "
-        "NAME is one of the limits above on latency or errors. Repeat it for more.",
-    ),
+    shared_limit_options,
     click.option("--min-rate", type=Number(min=0), help="Requests/s that a ramp must sustain."),
     click.option(
         "--max-regression-percent",

@@ -314,8 +314,8 @@ SECTIONS: Final = {
         ),
         Entry(
             "capacity",
-            "loadtest.cli.drill.commands",
-            "Measure throughput with and without failures.",
+            "loadtest.cli.drill.capacity",
+            "Find the size of server that a peak needs.",
             "正常時と障害時の処理能力を測定します。",
         ),
         Entry(

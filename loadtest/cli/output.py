@@ -24,10 +24,11 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import OUTSIDE_SHARE
 from loadtest.load.plan import Progress
 from loadtest.reports import latency_text
+from loadtest.reports.capacity_text import capacity_table
 from loadtest.reports.compare import seconds
 from loadtest.reports.figure_rows import FigureRow, list_drill_rows, to_row
 from loadtest.reports.load_text import conclude_load_test
-from loadtest.reports.request_tables import capacity_table, type_table
+from loadtest.reports.request_tables import type_table
 from loadtest.reports.verdict_text import describe_verdict, list_details
 from loadtest.reports.words import filled, word
 from loadtest.verdicts.checks import Status

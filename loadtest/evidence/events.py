@@ -16,7 +16,8 @@ import msgspec
 from deploy.plurals import count_of
 from kessai_client.line_file import append_line, open_for_append
 from loadtest.evidence.overload import OverloadResult
-from loadtest.evidence.saturation import Saturation
+from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.saturation import HeldPeak, Saturation
 from loadtest.evidence.situations import Situation
 from loadtest.evidence.usage import Limit
 
@@ -178,7 +179,11 @@ class CapacityMeasured(Event, frozen=True, tag="carried"):
 
     `lower_bound`: the run ended at a limit that is not the cluster's, which `limited_by` names.
     Earlier evidence does not name it, and knows only the limit of too few terminals.
-    `saturation` is None before evidence format 11, when the nodes had no equal shares of CPU time.
+
+    The other fields are new in evidence format 11. `saturation` is the figure for equal shares of
+    CPU time. `is_size_given`: the user chose that share, so the peak was `held` with it. A peak
+    that was out of reach is not held. The verdict adds the state's `ruling`, and raises `rate` to a
+    higher peak that was served.
     """
 
     state: str
@@ -188,10 +193,15 @@ class CapacityMeasured(Event, frozen=True, tag="carried"):
     lower_bound: bool = False
     limited_by: Limit | None = None
     saturation: Saturation | None = None
+    is_size_given: bool = False
+    held: HeldPeak | None = None
+    ruling: Ruling | None = None
 
     @property
     def inconclusive(self) -> bool:
         """Whether something other than the cluster capped the rate below the required peak."""
+        if self.saturation:
+            return self.ruling is Ruling.INCONCLUSIVE
         return self.lower_bound and self.rate < self.peak
 
 
@@ -304,7 +314,9 @@ def sentence(event: AnyEvent) -> str:
             return f"overload: {result}"
         case CapacityMeasured(state, _, rate, lower_bound=lower_bound):
             bound = "at least " if lower_bound else ""
-            return f"capacity: {bound}{rate:.0f} requests/s ({state})"
+            cores = event.saturation and event.saturation.node_cpu
+            share = f" with {cores:g} cores for each node" if cores else ""
+            return f"capacity: {bound}{rate:.0f} requests/s{share} ({state})"
         case CutoverStepDone(step, took_ms, said):
             return f"cutover, {step}: {said.splitlines()[0]} ({took_ms / 1000:.1f} s)"
         case ServicesProbed(offered, refused):

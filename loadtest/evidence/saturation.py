@@ -16,7 +16,7 @@ USED_SHARE: Final = 0.9
 
 
 class Bottleneck(enum.StrEnum):
-    """What kept a saturated leader from using its CPU time."""
+    """What limited the rate of a busy leader, if its CPU time did not."""
 
     GENERATOR = "generator"
     MACHINE = "machine"
@@ -25,6 +25,7 @@ class Bottleneck(enum.StrEnum):
     REPLICATION = "replication"
     DATABASE = "database"
     ACQUIRER = "acquirer"
+    REFUSALS = "refusals"
     UNKNOWN = "unknown"
 
     @property
@@ -48,6 +49,7 @@ _LABELS: Final[Mapping[Bottleneck, BilingualText]] = {
     ),
     Bottleneck.DATABASE: BilingualText("PostgreSQL", "PostgreSQL"),
     Bottleneck.ACQUIRER: BilingualText("the acquirers", "アクワイアラ"),
+    Bottleneck.REFUSALS: BilingualText("refused requests", "要求の拒否"),
     Bottleneck.UNKNOWN: BilingualText("something that was not measured", "測定対象外の要因"),
 }
 
@@ -57,8 +59,9 @@ class Saturation:
     """The result of keeping `in_flight` terminals busy between two times.
 
     `rates` has the requests/s of each window. Every node had `node_cpu` cores, of which the leader
-    used `leader_cores`. `memory_mib` is the largest peak of a node. Those three are None if the
-    nodes did not run on this machine. The verdict adds the `bottleneck` of a lower bound.
+    used `leader_cores`, and `idle_cores` just before, without any load. `memory_mib` is the largest
+    peak of a node. Those four are None if the nodes did not run on this machine. A lower bound has
+    a `bottleneck`. The step sets it if many requests failed, and the verdict does otherwise.
     """
 
     from_ms: float
@@ -67,6 +70,7 @@ class Saturation:
     rates: tuple[float, ...]
     node_cpu: float | None = None
     leader_cores: float | None = None
+    idle_cores: float | None = None
     memory_mib: float | None = None
     bottleneck: Bottleneck | None = None
 
@@ -77,7 +81,17 @@ class Saturation:
 
     @property
     def is_conclusive(self) -> bool:
-        """Whether the leader used its share. Otherwise `rate` is only a lower bound."""
-        if self.node_cpu is None or self.leader_cores is None:
+        """Whether the leader used its share to serve. Otherwise `rate` is only a lower bound."""
+        if self.bottleneck or self.node_cpu is None or self.leader_cores is None:
             return False
         return self.leader_cores >= USED_SHARE * self.node_cpu
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeldPeak:
+    """When the planned peak was offered. The verdict adds what was served, and how quickly."""
+
+    from_ms: float
+    to_ms: float
+    served_per_s: float | None = None
+    p99_ms: float | None = None

@@ -23,6 +23,7 @@ from loadtest.client.request import Request
 from loadtest.load.plan import (
     ChangeRate,
     Failure,
+    KeepBusy,
     LoadPlan,
     NoteOperation,
     Order,
@@ -192,6 +193,10 @@ class Generator:
     def change_rate(self, times: float) -> None:
         """Set the request rate to `times` the load plan's base rate."""
         self._send_command(ChangeRate(times))
+
+    def keep_busy(self, terminals: int) -> None:
+        """Have this many terminals send a request whenever they are free; 0 ends that."""
+        self._send_command(KeepBusy(terminals))
 
     def roll_over(self) -> None:
         """Make every simulated terminal close its business date and start the next."""

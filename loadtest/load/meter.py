@@ -11,7 +11,7 @@ from loadtest.client.history import GeneratorSample, Line, Result, ResultRecord,
 from loadtest.client.request import Request, Type
 from loadtest.evidence.attribution import LOOP_TURNS, split_response_time
 from loadtest.evidence.interference import BEHIND_MS
-from loadtest.evidence.metrics import quantile
+from loadtest.evidence.metrics import SLOW_MS, quantile
 from loadtest.evidence.outcomes import is_served, is_undecided
 from loadtest.evidence.situations import is_abandoned
 from loadtest.load.plan import Progress
@@ -42,7 +42,7 @@ class Meter:
     def _reset(self) -> None:
         """Begin a new interval of statistics."""
         self._latencies_ms: list[float] = []
-        self._served = self._refused = self._undecided = 0
+        self._served = self._refused = self._undecided = self._overdue = 0
         self._own_ms = self._total_ms = self._queued_ms = 0.0
 
     def start(self) -> None:
@@ -69,6 +69,7 @@ class Meter:
             self._served += is_served(last) or is_abandoned(request)
             self._undecided += is_undecided(last)
             self._latencies_ms.append(last.heard_ms - last.intended_ms)
+            self._overdue += last.sent_ms - last.intended_ms > SLOW_MS
             late_ms = max(0.0, last.sent_ms - ready_ms)
             self._own_ms += late_ms + split_response_time(last).generator_ms
             self._total_ms += late_ms + last.heard_ms - last.sent_ms
@@ -109,6 +110,7 @@ class Meter:
             refused=self._refused,
             generator_share=round(self._own_ms / self._total_ms, 3) if is_behind else 0.0,
             undecided=self._undecided,
+            overdue=self._overdue,
         )
         self._taken_ms, self._cpu_s = now_ms, cpu_s
         self._reset()

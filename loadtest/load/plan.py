@@ -181,7 +181,8 @@ class Progress(msgspec.Struct, frozen=True):
     Latencies run from the scheduled start. `heard` counts all responses so far. `waiting` requests
     are in flight, and `unknown` of those have timed out. `generator_share` is the part of the
     response times and late starts that was spent in the generator itself; 0 if it kept up.
-    `rate` counts served requests, and so leaves out the `undecided` declines.
+    `rate` counts served requests, and so leaves out the `undecided` declines. `overdue` counts
+    the results of requests that started over a second late.
     """
 
     at_s: float
@@ -194,6 +195,7 @@ class Progress(msgspec.Struct, frozen=True):
     refused: int = 0
     generator_share: float = 0.0
     undecided: int = 0
+    overdue: int = 0
 
     @classmethod
     def combine(cls, workers: Sequence[Progress]) -> Progress:
@@ -228,6 +230,12 @@ class ChangeRate(msgspec.Struct, frozen=True, tag_field="order", tag="rate"):
     times: Annotated[float, msgspec.Meta(gt=0)]
 
 
+class KeepBusy(msgspec.Struct, frozen=True, tag_field="order", tag="busy"):
+    """Generator command: so many terminals send a request whenever they are free. 0 ends that."""
+
+    terminals: Annotated[int, msgspec.Meta(ge=0)]
+
+
 class RollOver(msgspec.Struct, frozen=True, tag_field="order", tag="roll-over"):
     """Generator command: every terminal closes its business date and starts the next."""
 
@@ -246,7 +254,7 @@ class NoteOperation(msgspec.Struct, frozen=True, tag_field="order", tag="operati
     is_done: bool
 
 
-Order = Stop | ChangeRate | RollOver | SendBatch | NoteOperation
+Order = Stop | ChangeRate | KeepBusy | RollOver | SendBatch | NoteOperation
 
 
 # Names from earlier releases.

@@ -39,6 +39,7 @@ from loadtest.load.destination import choose_destination
 from loadtest.load.meter import Meter
 from loadtest.load.plan import (
     ChangeRate,
+    KeepBusy,
     LoadPlan,
     NoteOperation,
     Order,
@@ -132,6 +133,7 @@ class TerminalLoop:
         self._timer_due_ms = math.inf
         self._is_finishing = False
         self._dates_closed = 0
+        self._kept_busy = 0
         self._stopping = asyncio.Event()
         self._drained = asyncio.Event()
         self._failure: BaseException | None = None
@@ -204,6 +206,10 @@ class TerminalLoop:
             case ChangeRate(times):
                 self._timetable.change_rate(monotonic_ms(), times)
                 self._reschedule()
+            case KeepBusy(terminals):
+                self._kept_busy = min(terminals, len(self._terminals))
+                for index in filter(self._timetable.is_free, range(self._kept_busy)):
+                    self._start_extra_turn(index)
             case RollOver():
                 self._dates_closed += 1
             case NoteOperation(is_done):
@@ -327,6 +333,12 @@ class TerminalLoop:
         else:
             self._send(index, terminal.traffic.next(), due_ms)
 
+    def _start_extra_turn(self, index: int) -> None:
+        """Send a request of a free terminal now, outside its schedule."""
+        if not self._stopping.is_set():
+            self._timetable.withdraw(index)
+            self._start_turn(index, monotonic_ms())
+
     async def _send_prepared(
         self, index: int, action: Action, prepare: Callable[[], Awaitable[float]]
     ) -> None:
@@ -340,6 +352,8 @@ class TerminalLoop:
         self._timetable.release(index)
         if self._driver:
             self._driver.advance(index, result)
+        elif index < self._kept_busy:
+            self._start_extra_turn(index)
         if self._timer_due_ms > -math.inf and self._next_due_ms() < self._timer_due_ms:
             self._reschedule()
 

@@ -59,6 +59,10 @@ class Timetable:
         """Take a terminal out of the queue, and leave it its turns."""
         self._free.discard(index)
 
+    def is_free(self, index: int) -> bool:
+        """Whether a terminal is queued for its next turn."""
+        return index in self._free
+
     def next_due_ms(self) -> float:
         """Return when the next turn of a free terminal is due; infinite if after the load."""
         while self._queue:

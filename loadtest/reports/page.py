@@ -19,11 +19,12 @@ from loadtest.evidence.errors import format_utc
 from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import charts, compare, cutover, latency_text
+from loadtest.reports.capacity_text import capacity_table, chart_capacity
 from loadtest.reports.figure_rows import list_drill_rows
 from loadtest.reports.latency_plot import percent_of
 from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
-from loadtest.reports.request_tables import capacity_table, type_table
+from loadtest.reports.request_tables import type_table
 from loadtest.reports.scales import share_scales
 from loadtest.reports.tiles import list_tiles
 from loadtest.reports.usage_panels import build_panels
@@ -130,6 +131,7 @@ def environment(*folders: Path) -> jinja2.Environment:
         count_harms=count_harms,
         list_drill_rows=list_drill_rows,
         capacity_table=capacity_table,
+        chart_capacity=chart_capacity,
         type_table=type_table,
         share_scales=share_scales,
         as_heading=as_heading,

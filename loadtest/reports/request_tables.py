@@ -1,4 +1,4 @@
-"""The tables of types, ramp steps, capacities and baselines, for the terminal and the pages."""
+"""The tables of types, ramp steps and baselines, for the terminal and the pages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final
 from deploy.bilingual import BilingualText, same
 from loadtest.client.request import TYPE_NAMES, Type
 from loadtest.client.services import Service
-from loadtest.evidence.events import CapacityMeasured
 from loadtest.reports.latency_text import Table
 from loadtest.reports.words import filled, join_words, word
 from loadtest.verdicts.checks import MeasuredCheck
@@ -101,23 +100,6 @@ def label_condition(check: MeasuredCheck) -> BilingualText:
         return word(_CONDITION_WORDS[check.metric])
     label = label_latency(check.metric) if check.metric in PERCENTILES else check.metric.label
     return phrase("of_subject", label, check.subject) if check.subject else label
-
-
-def capacity_table(measured: Sequence[CapacityMeasured]) -> Table:
-    """Return a row for each state of the cluster, with its capacity against the peak."""
-    peak = filled("column_of_peak", measured[0].peak)
-    table: Table = [(word("column_state"), word("column_capacity"), peak, word("column_result"))]
-    for capacity in measured:
-        form = word("at_least") if capacity.lower_bound else same("{}")
-        if capacity.inconclusive:
-            result = "peak_untested"
-        else:
-            result = "peak_carried" if capacity.rate >= capacity.peak else "peak_missed"
-        state = BilingualText(capacity.state, capacity.state_ja)
-        # Rounded down, so that 299 of 300 does not read as enough.
-        ratio = same(f"{100 * capacity.rate // capacity.peak / 100:.2f} x")
-        table.append((state, form.fill(f"{capacity.rate:,.0f}"), ratio, word(result)))
-    return table
 
 
 def baseline_table(baseline: Baseline, result: LoadResult) -> Table:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 from operator import attrgetter
 
 from deploy.bilingual import BilingualText, same
 from loadtest.checkers import Harm, Verdict
 from loadtest.drills.verdict.result import DrillVerdict
-from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.operations import State
 from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
+from loadtest.reports.capacity_text import describe_capacity
 from loadtest.reports.conclusion import conclude, describe_error, describe_harms, describe_service
-from loadtest.reports.words import describe_limit, filled, join_words, paragraph
+from loadtest.reports.words import filled, join_words, paragraph
 from loadtest.verdicts.claims import count_judged
 from loadtest.verdicts.customer_text import describe_affected
 from loadtest.verdicts.earlier_text import describe_declines
@@ -39,13 +39,16 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
         sentences = [conclude([reason, *remarks], verdict.errors)]
     else:
         sentences = [_describe_pass(verdict, is_sampled=is_sampled), *remarks]
+    states = verdict.course.carried
+    if verdict.ruling is not Ruling.PASS and states and states[0].saturation:
+        sentences.append(describe_capacity(states, verdict.size))
     return paragraph([*sentences, *_describe_backlog(verdict)])
 
 
 def _describe_backlog(verdict: DrillVerdict) -> Iterator[BilingualText]:
     """Yield a sentence if customers suffered much more than the downtime suggests."""
     backlog, figures = verdict.backlog, verdict.figures
-    # A capacity search builds backlogs on purpose, and an endless outage has been named already.
+    # A capacity test builds backlogs on purpose, and an endless outage has been named already.
     if not (backlog and figures) or verdict.course.carried or figures.downtime_ongoing:
         return
     downtime_ms = verdict.partial_outage_ms or figures.longest_gap_ms
@@ -125,14 +128,14 @@ def _list_remarks(verdict: DrillVerdict) -> Iterator[BilingualText]:
     elif left:
         yield filled("operations_not_started", left)
     reduction = verdict.course.reduction
-    if reduction and not verdict.course.carried:  # a capacity search sets its own rates
+    if reduction and not verdict.course.carried:  # a capacity test sets its own rates
         yield filled("rate_reduced", f"{reduction.played:,.0f}", f"{reduction.asked:,.0f}")
 
 
 def _describe_pass(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualText:
     summary = verdict.course
     if summary.carried:
-        return _capacity_sentence(summary.carried, is_sampled=is_sampled)
+        return describe_capacity(summary.carried, verdict.size, is_sampled=is_sampled)
     payments = count_judged(verdict.findings, Harm.DUPLICATE, Harm.DUPLICATE_REFUND)
     all_right = filled("all_right", f"{payments:,}")
     if verdict.is_only_provoked:
@@ -169,23 +172,3 @@ def _inconclusive_reason(verdict: DrillVerdict) -> str:
     )
     nothing = "no ledger was checked" if verdict.figures else "no load was measured"
     return verdict.reason or verdict.course.unplayed or next(unknown, nothing)
-
-
-def _capacity_sentence(measured: Sequence[CapacityMeasured], *, is_sampled: bool) -> BilingualText:
-    """State the capacities, as lower bounds with a remedy unless the cluster was the limit.
-
-    Without samples of the generator, that is not known.
-    """
-    en, ja, limits = [], [], []
-    for each in measured:
-        is_bound = each.lower_bound or not is_sampled
-        en.append(f"{'at least ' if is_bound else ''}{each.rate:,.0f} ({each.state})")
-        ja.append(f"{each.rate:,.0f} 件{'以上' if is_bound else ''}（{each.state_ja}）")
-        limits += [describe_limit(each.limited_by)] if is_bound else []
-    peak, remedies = f"{measured[0].peak:,.0f}", list(dict.fromkeys(limits))
-    return BilingualText(
-        f"Capacity in requests/s: {', '.join(en)}. The planned peak is {peak}."
-        + "".join(f" The cluster's limit may be higher: {each.en}." for each in remedies),
-        f"毎秒の処理能力は{'、'.join(ja)}。計画ピークは {peak} 件です。"
-        + "".join(f"クラスタの限界はより高い可能性があります。{each.ja}。" for each in remedies),
-    )

@@ -40,20 +40,24 @@ def cpu_limit(pids: Iterable[int], cores: float | None) -> Iterator[Callable[[],
         yield lambda: bool(select.select([output], [], [], 0)[0]) and limiter.poll() is None
 
 
+def read_cpu_s(pid: int) -> float:
+    """Return the exact CPU time of a process. Raises `OSError` if it has exited."""
+    return time.clock_gettime(~pid << 3 | 2)  # what clock_getcpuclockid(3) returns on Linux
+
+
 class _Budget:
     """A token bucket of CPU seconds for one process."""
 
     def __init__(self, pid: int, cores: float) -> None:
         self._process = psutil.Process(pid)
-        self._clock = ~pid << 3 | 2  # what clock_getcpuclockid(3) returns on Linux
         self._cores = cores
         self.is_paused = False
         self._balance_s = 0.0
-        self._at_s, self._used_s = time.monotonic(), time.clock_gettime(self._clock)
+        self._at_s, self._used_s = time.monotonic(), read_cpu_s(self._process.pid)
 
     def enforce(self) -> None:
         """Update the CPU budget, and pause the process while it is overdrawn."""
-        at_s, used_s = time.monotonic(), time.clock_gettime(self._clock)
+        at_s, used_s = time.monotonic(), read_cpu_s(self._process.pid)
         change_s = (at_s - self._at_s) * self._cores - (used_s - self._used_s)
         self._balance_s = min(self._balance_s + change_s, _BURST_S * self._cores)
         self._at_s, self._used_s = at_s, used_s

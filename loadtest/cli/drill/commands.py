@@ -1,4 +1,4 @@
-"""`kessai demo`, `kessai capacity` and `kessai drill`: the commands that run drills."""
+"""`kessai demo` and `kessai drill`: the commands that run drills."""
 
 from __future__ import annotations
 
@@ -40,7 +40,6 @@ from loadtest.cli.drill.game_day import random_
 from loadtest.cli.drill.hosts import HostDrills, stop
 from loadtest.cli.drill.live import LiveDrills, SafetyOptions, safety_options
 from loadtest.cli.drill.options import (
-    PagePath,
     find_drill,
     rate_option,
     repeat_option,
@@ -51,7 +50,6 @@ from loadtest.cli.drill.own_system import SystemDrills, SystemOptions, system_op
 from loadtest.cli.drill.reference import check, list_, new, show_, steps_
 from loadtest.cli.drill.traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.load_options import check_connections, connections_option, strict_option
-from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import (
     explain_option,
     is_explaining,
@@ -63,19 +61,13 @@ from loadtest.cli.params import refuse_options
 from loadtest.cli.system_option import system_option
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.cli.watch import keep_open, start_live_page, watch_option
-from loadtest.drills.control.load_control import terminals_for_capacity
 from loadtest.drills.definition.aged import require_preloadable
 from loadtest.drills.definition.drill import Drill, find
-from loadtest.drills.faults.process import Kill
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.series import DrillNotRun, run_series
 from loadtest.drills.steps.renewal.step import Renewal
-from loadtest.drills.verdict import record
 from loadtest.evidence.ruling import worst
-from loadtest.reports import page
-from loadtest.reports.build import build
-from loadtest.reports.compare import compare
 
 
 @click.command(cls=DrillCommand)
@@ -156,68 +148,6 @@ def demo(
     result = run_and_print(drill, console, rate=rate, seed=seed, root=STATE / "runs" / "demo")
     if as_json:
         click.echo(runs_as_json(drill, [result], result.verdict.ruling))
-    sys.exit(EXIT_CODES[result.verdict.ruling])
-
-
-@click.command(cls=DrillCommand)
-@click.option(
-    "--peak",
-    type=params.Number(min=0, min_open=True),
-    default=150.0,
-    show_default=True,
-    help="Planned peak, in payments per second.",
-)
-@click.option(
-    "--topology", "-t", default="renewed-3node", show_default=True, help="A topology file or name."
-)
-@seed_option
-@click.option(
-    "--out",
-    type=PagePath(),
-    default=Path("capacity.html"),
-    show_default=True,
-    help="The HTML report.",
-)
-@file_options
-@strict_option
-@json_option
-@verbose_option
-def capacity(
-    peak: float,
-    topology: str,
-    seed: int,
-    out: Path,
-    files: TrafficFiles,
-    strict: bool,
-    as_json: bool,
-) -> None:
-    """Measure throughput when healthy, without a node and without a site.
-
-    Runs the drill `capacity` on a temporary cluster and writes a report. Exit status as for
-    `kessai drill run`; 1 means that the capacity is too low for the peak.
-    """
-    console = plain_console(stderr=as_json)
-    mix, peak = files.for_capacity(peak)
-    # Not an exact rate: a system that cannot carry the peak is measured, and fails.
-    terminals = terminals_for_capacity(peak)
-    planned = with_load(find("capacity", topology), rate=peak, terminals=terminals, mix=mix)
-    if strict:
-        planned = make_strict(planned)
-    if len(find_topology(planned.topology).sites) == 1:
-        console.print(f"{planned.topology} has one site, so the loss of a site is not measured.")
-        before_site_loss = planned.steps[: planned.steps.index(Kill("active-site"))]
-        planned = msgspec.structs.replace(
-            planned,
-            steps=(*before_site_loss, planned.steps[-1]),
-            title="Capacity: healthy, and without a node",
-            title_ja="処理能力：全系、ノード障害時",
-        )
-    warn_if_busy()
-    result = run_and_print(planned, console, rate=None, seed=seed)
-    page.write(compare([build(record.read(result.folder), ())]), out)
-    click.echo(f"Open the report: {out}", err=as_json)
-    if as_json:
-        click.echo(runs_as_json(planned, [result], result.verdict.ruling))
     sys.exit(EXIT_CODES[result.verdict.ruling])
 
 

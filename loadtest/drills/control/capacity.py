@@ -1,88 +1,181 @@
-"""Finds a cluster's capacity during a drill, from the generator's progress reports."""
+"""Measures what a leader serves with a share of a core, and then holds the planned peak.
+
+A leader forms larger batches as it runs short of CPU time, so its use of a core at a light load
+says little about its capacity. It must be saturated. A closed loop does that without a backlog:
+each of a number of terminals sends its next request when the last one is answered.
+"""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterator
-from dataclasses import replace
+import math
+import os
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from itertools import chain
+from statistics import fmean
 from typing import Final
 
-from loadtest.client.history import MachineSample
-from loadtest.evidence.delay import Delay, name_source
-from loadtest.evidence.metrics import SLOW_MS
-from loadtest.evidence.usage import Limit
+from deploy.clusters.clock import Clock
+from loadtest.drills.control.load_control import LoadControl
+from loadtest.evidence.payments import MAX_REFUSED_PERCENT, SLOW_MS
+from loadtest.evidence.saturation import USED_SHARE, Bottleneck, HeldPeak, Saturation
 from loadtest.load.plan import Progress
-from loadtest.verdicts.capacity import STEP_S, RatePeriod
+from loadtest.load.schedule import MAX_TERMINALS
+from loadtest.runs.cpu_quota import find_quotas
+from loadtest.runs.machine_load import count_cores
+from loadtest.runs.memory import peak_memory_mib
+from loadtest.stress.cpu_limit import read_cpu_s
 
-_RATE_FACTOR: Final = 1.1
-_LEAST_SHARE: Final = 0.01
+MIN_NODE_CPU: Final = 0.01
+MAX_NODE_CPU: Final = 1024
 
+_SHARE_OF_MACHINE: Final = 0.15
+"""With this much for each node, six nodes, etcd and the generator leave some CPU time unused."""
 
-class CapacitySearch:
-    """Judges each period of `STEP_S` seconds of a rising load, as a ramp judges its steps.
+_MAX_DEFAULT_CORES: Final = 0.5
+"""The generator is one process, and needs more CPU time for a request than a saturated leader."""
 
-    `limited_by` is what spoilt the period after the `highest` sustained one, if not the cluster.
-    """
+_MIN_TERMINALS: Final = 600
+_FIRST_IN_FLIGHT: Final = 32
 
-    def __init__(self, terminals: int) -> None:
-        self._terminals = terminals
-        self._seconds: deque[tuple[float, Progress]] = deque(maxlen=STEP_S)
-        self._failed_periods = 0
-        self.highest = 0.0
-        self.limited_by: Limit | None = None
+_USUAL_IN_FLIGHT: Final = 200
+"""So many requests fill the leader's batches. The number is fixed, because it affects the rate."""
 
-    def list_rates(self, rate: float) -> Iterator[float]:
-        """Yield the rate to offer in each second, until more periods fail than one hiccup spoils.
+_MAX_LATENCY_S: Final = 0.6
+"""A very small leader gets fewer requests than that, or they would time out and be repeated."""
 
-        The rate rises only after a sustained period.
-        """
-        while self._failed_periods <= STEP_S:
-            yield rate
-            if len(self._seconds) == STEP_S and not self._failed_periods:
-                rate *= _RATE_FACTOR
+_MIN_GROWTH: Final = 1.15
+_MAX_WARM_UP_S: Final = 8
+_WINDOWS: Final = 3
+_WINDOW_S: Final = 2
+_PEAK_WARM_UP_S: Final = 1
+_PEAK_S: Final = 6
 
-    def record(self, rate: float, second: Progress, machine: MachineSample | None) -> None:
-        """Take the result of offering `rate` for one second."""
-        self._seconds.append((rate, second))
-        if len(self._seconds) < STEP_S:
-            return
-        period = self._measure_period()
-        is_sustained = period.is_sustained(SLOW_MS)
-        if is_sustained and second.waiting < self._terminals / 2:
-            self.highest = max(self.highest, min(period.served, period.offered) / STEP_S)
-            self._failed_periods = 0
-            return
-        if not self._failed_periods:  # later periods show the backlog of the first
-            limit = Limit.TERMINALS if is_sustained else _find_limit(period, second, machine)
-            self.limited_by = limit
-        if not second.rate:  # delay slows a cluster down, but does not stop it
-            self.limited_by = None
-        self._failed_periods += 1
-
-    def _measure_period(self) -> RatePeriod:
-        """Sum up the latest seconds."""
-        seconds = [second for _, second in self._seconds]
-        served = sum(each.rate for each in seconds)
-        errors = sum(each.refused + each.undecided for each in seconds)
-        return RatePeriod(
-            offered=sum(rate for rate, _ in self._seconds),
-            served=served,
-            error_percent=100 * errors / max(1.0, served + errors),
-            p99_ms=max(each.p99_ms for each in seconds),
-            median_growth_ms_per_s=(seconds[-1].p50_ms - seconds[0].p50_ms) / (STEP_S - 1),
-        )
+_REACH: Final = 2.0
+"""A peak this many times what a core is estimated to serve is beyond the estimate's error."""
 
 
-def _find_limit(period: RatePeriod, last: Progress, machine: MachineSample | None) -> Limit | None:
-    """Return the source of the last second's delay, if the period is sustained without it."""
-    samples = [machine] if machine else []
-    waited_ms = sum(wait.total_ms for each in samples for wait in each.waits or ())
-    delay = Delay(waited_ms, 1000 * last.generator_share)
-    share = max(_LEAST_SHARE, 1 - sum(delay) / 1000)
-    undelayed = replace(
-        period,
-        served=period.served / share,
-        p99_ms=period.p99_ms * share,
-        median_growth_ms_per_s=period.median_growth_ms_per_s - sum(delay),
+def choose_node_cpu() -> float:
+    """Return a share of a core that this machine can give to every node at once."""
+    cores = min([count_cores(), *(quota.cores for quota in find_quotas(os.getpid()))])
+    return round(min(_MAX_DEFAULT_CORES, _SHARE_OF_MACHINE * cores), 3)
+
+
+def terminals_for_capacity(peak: float) -> int:
+    """Return how many terminals can saturate a leader, and send `peak` requests/s on time."""
+    in_flight = peak * SLOW_MS / 1000
+    # Arrivals are random, so a terminal must be free most of the time to start its turn on time.
+    return min(MAX_TERMINALS, max(_MIN_TERMINALS, math.ceil(4 * in_flight)))
+
+
+def saturate(
+    load: LoadControl, clock: Clock, pids: Mapping[str, int], leader: str, node_cpu: float
+) -> Saturation:
+    """Keep the leader busy, and return what it served. The caller limits the nodes in `pids`."""
+    with load.without_schedule():
+        load.next_second()  # the seconds that follow are then whole ones
+        read_idle_cores = _watch_cpu(clock, pids.get(leader))
+        load.next_second()
+        idle_cores = read_idle_cores()
+        in_flight = _find_in_flight(load, clock, pids.get(leader), node_cpu)
+        from_ms, read_leader_cores = clock.now_ms(), _watch_cpu(clock, pids.get(leader))
+        windows = [[load.next_second() for _ in range(_WINDOW_S)] for _ in range(_WINDOWS)]
+        to_ms, leader_cores = clock.now_ms(), read_leader_cores()
+    return Saturation(
+        from_ms=from_ms,
+        to_ms=to_ms,
+        in_flight=in_flight,
+        rates=tuple(round(fmean(second.rate for second in window), 1) for window in windows),
+        node_cpu=node_cpu if leader in pids else None,
+        leader_cores=leader_cores,
+        idle_cores=idle_cores,
+        memory_mib=_read_memory_mib(pids),
+        bottleneck=_explain_errors(list(chain.from_iterable(windows))),
     )
-    return name_source(delay, samples) if undelayed.is_sustained(SLOW_MS) else None
+
+
+def _find_in_flight(
+    load: LoadControl, clock: Clock, leader_pid: int | None, node_cpu: float
+) -> int:
+    """Add busy terminals each second until they saturate the leader, and return their number."""
+    in_flight = min(_FIRST_IN_FLIGHT, load.terminals)
+    for _ in range(_MAX_WARM_UP_S):
+        load.generator.keep_busy(in_flight)
+        read_leader_cores = _watch_cpu(clock, leader_pid)
+        second = load.next_second()
+        wanted = min(_USUAL_IN_FLIGHT, second.rate * _MAX_LATENCY_S)
+        has_spare_cpu = (read_leader_cores() or 0.0) < USED_SHARE * node_cpu
+        if has_spare_cpu and second.p99_ms < SLOW_MS:
+            # A long round trip or an acquirer keeps each terminal waiting, and the leader idle.
+            wanted = max(wanted, 2 * in_flight)
+        wanted = min(wanted, load.terminals)
+        is_settled = wanted < _MIN_GROWTH * in_flight
+        in_flight = max(in_flight, round(wanted))
+        if is_settled:
+            break
+    load.generator.keep_busy(in_flight)
+    return in_flight
+
+
+def _explain_errors(seconds: Sequence[Progress]) -> Bottleneck | None:
+    """Name the source of the errors, if they were too many for the rate to be the leader's."""
+    refused = sum(second.refused for second in seconds)
+    undecided = sum(second.undecided for second in seconds)
+    requests = refused + undecided + sum(second.rate for second in seconds)
+    if 100 * (refused + undecided) <= MAX_REFUSED_PERCENT * requests:
+        return None
+    return Bottleneck.ACQUIRER if undecided > refused else Bottleneck.REFUSALS
+
+
+def _watch_cpu(clock: Clock, pid: int | None) -> Callable[[], float | None]:
+    """Return a function that gives the cores that a process has used since now, if it runs here."""
+    from_ms, from_s = clock.now_ms(), _read_cpu_s(pid)
+
+    def read_cores() -> float | None:
+        to_s = _read_cpu_s(pid)
+        if from_s is None or to_s is None:
+            return None
+        return round(1000 * (to_s - from_s) / (clock.now_ms() - from_ms), 4)
+
+    return read_cores
+
+
+def _read_cpu_s(pid: int | None) -> float | None:
+    if pid is None:
+        return None
+    with suppress(OSError):  # it has exited
+        return read_cpu_s(pid)
+    return None
+
+
+def _read_memory_mib(pids: Mapping[str, int]) -> float | None:
+    with suppress(OSError):  # a node has exited, which the verdict reports
+        peak_mib = peak_memory_mib(pids.values())
+        return peak_mib and round(peak_mib, 1)
+    return None
+
+
+def is_within_reach(peak: float, saturation: Saturation, given_cpu: float | None) -> bool:
+    """Whether a peak is worth offering to nodes with `given_cpu` cores, or with a whole core."""
+    if not saturation.leader_cores:
+        return saturation.rate > 0
+    rate_per_core = saturation.rate / saturation.leader_cores
+    return peak <= _REACH * rate_per_core * min(1.0, given_cpu or 1.0)
+
+
+def hold_peak(load: LoadControl, clock: Clock) -> HeldPeak:
+    """Offer the drill's requested rate for a few seconds, and return when that was.
+
+    It ends early if the load falls behind, so that the backlog stays short.
+    """
+    load.next_second()  # by which the requests of a saturation have ended
+    with load.at_requested_rate():
+        began_ms = from_ms = clock.now_ms()
+        for number in range(1, _PEAK_WARM_UP_S + _PEAK_S + 1):
+            second = load.next_second()
+            is_behind = second.overdue > second.rate / 2 or second.waiting > load.terminals / 2
+            if is_behind and number > _PEAK_WARM_UP_S:
+                return HeldPeak(from_ms=began_ms, to_ms=clock.now_ms())
+            if number == _PEAK_WARM_UP_S:
+                from_ms = clock.now_ms()
+        return HeldPeak(from_ms=from_ms, to_ms=clock.now_ms())

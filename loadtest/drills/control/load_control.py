@@ -1,4 +1,4 @@
-"""Controls a drill's load: measures capacity, sets the rate and detects a steady state.
+"""Controls a drill's load: fits it to the machine, sets the rate and detects a steady state.
 
 With `--rate N`, the rate is reached after two consecutive seconds with 95% of N, allowing for
 random arrivals, and a median latency of at most 1 s.
@@ -16,12 +16,11 @@ from typing import Final, Protocol
 from deploy.clusters.clock import Clock
 from loadtest.client.history import MachineSample
 from loadtest.client.request import following
-from loadtest.drills.control.capacity import CapacitySearch
 from loadtest.evidence.events import EventLog, LoadFitted, Steady
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS
-from loadtest.evidence.usage import Limit
+from loadtest.evidence.usage import WORKING_SHARE
 from loadtest.load.plan import Progress
-from loadtest.load.schedule import MAX_TERMINALS, PAUSED
+from loadtest.load.schedule import PAUSED
 from loadtest.runs.watch import DrillFailed, MachineTooSlow, WaitTimeout
 
 STEADY_SHARE: Final = 0.8
@@ -42,7 +41,6 @@ _REMEASURE_BELOW: Final = 120.0
 HEADROOM: Final = 3.0
 """Default ratio of capacity to load. The reserve is for recovery and for the backlog."""
 
-_MIN_CAPACITY_TERMINALS: Final = 200
 _RAMP_S: Final = 6.0
 _BAD_SECONDS: Final = 2  # a single one may be a hiccup
 _CAUGHT_UP_MS: Final = 2000.0
@@ -50,15 +48,6 @@ _POLL_INTERVAL_S: Final = 0.05
 _TO_BEGIN_S: Final = 20.0
 _TO_SETTLE_S: Final = 10.0
 """How long a rate may take to become a steady state before a lower one is tried."""
-
-
-def terminals_for_capacity(peak: float) -> int:
-    """Return how many simulated terminals a capacity test needs to send twice the `peak` rate.
-
-    A terminal has one request in flight, and a ramp ends when half of the terminals are waiting.
-    """
-    in_flight = 2 * peak * SLOW_MS / 1000
-    return min(MAX_TERMINALS, max(_MIN_CAPACITY_TERMINALS, math.ceil(2 * in_flight)))
 
 
 class Load(Protocol):
@@ -69,6 +58,9 @@ class Load(Protocol):
 
     def change_rate(self, times: float) -> None:
         """Set the load generator's request rate to `times` its initial rate."""
+
+    def keep_busy(self, terminals: int) -> None:
+        """Have this many terminals send a request whenever they are free; 0 ends that."""
 
     def roll_over(self) -> None:
         """Make the load generator close the business date and move to the next."""
@@ -81,13 +73,11 @@ class LoadControl:
     the capacity measurement. `exact`: never reduce the rate. `min_rate`: never reduce it below
     this. The attribute `first` is the starting rate. `added` describes a second generator's load.
     `counts_refusals`: whether the target now refuses some requests by design.
-    `limited_by`: what ended the last capacity measurement, unless it was the cluster.
     """
 
     generator: Load
     added = ""
     rate_remedy = "lower --rate, or omit it to fit the load to this machine"
-    limited_by: Limit | None = None
 
     is_rate_required = True
     """False if the drill has a result at whatever rate its target answers."""
@@ -117,7 +107,7 @@ class LoadControl:
         self._headroom = max(HEADROOM, greatest)
         self._fitted_rate = rate
         self._rate = rate
-        self._terminals = terminals
+        self.terminals = terminals
         self._log = log
         self._lock = threading.Lock()
         self._recent: deque[Progress] = deque(maxlen=3)
@@ -153,12 +143,31 @@ class LoadControl:
         until_ms = self._clock.now_ms() + 1000 * within_s
         self.generator.change_rate(PAUSED)
         try:
-            self._next_second()  # which may be from before the pause
-            while self._next_second().waiting and self._clock.now_ms() < until_ms:
+            self.next_second()  # which may be from before the pause
+            while self.next_second().waiting and self._clock.now_ms() < until_ms:
                 pass
             yield
         finally:
             self._set_rate(self._rate)
+
+    @contextmanager
+    def without_schedule(self) -> Iterator[None]:
+        """In the block, send requests only from the terminals that the generator keeps busy."""
+        self.generator.change_rate(PAUSED)
+        try:
+            yield
+        finally:
+            self.generator.keep_busy(0)
+            self._set_rate(self._rate)
+
+    @contextmanager
+    def at_requested_rate(self) -> Iterator[None]:
+        """In the block, offer the requested rate, even if the load was fitted to a lower one."""
+        self._set_rate(self.requested_rate)
+        try:
+            yield
+        finally:
+            self.change_rate(1.0)
 
     def roll_over(self) -> int:
         """Move the load generator to the next business date, and return that date."""
@@ -171,7 +180,7 @@ class LoadControl:
 
         Raises `DrillFailed` if an exact rate, or the minimum rate, is not sustained.
         """
-        self._next_second()
+        self.next_second()
         if not self.is_rate_required:
             return
         if not self._fitted:
@@ -214,14 +223,16 @@ class LoadControl:
 
     def _too_slow_error(self, measured: str) -> DrillFailed:
         """Build the error for a machine that cannot sustain the minimum rate."""
+        is_shared = self._machine is not None and self._machine.others_share >= WORKING_SHARE
+        remedy = "stop other programs" if is_shared else "use more cores"
         return MachineTooSlow(
             f"this machine is too busy or slow ({measured}): a drill needs {self._min_rate:g} "
-            "requests/s and as much again in reserve; stop other programs, or set a lower --rate"
+            f"requests/s and as much again in reserve; {remedy}, or set a lower --rate"
         )
 
     def _describe_last_second(self) -> str:
         """Wait for the next progress report, and describe its served and refused counts."""
-        last = self._next_second()
+        last = self.next_second()
         return f"{last.rate:.0f} served and {last.refused} refused in the last second"
 
     def _calibrate(self) -> float:
@@ -236,16 +247,6 @@ class LoadControl:
             served = max(served, self._ramp_up(self.first, times, top))
         return served
 
-    def measure_capacity(self) -> float:
-        """Raise the rate each second, and return the highest throughput that was sustained."""
-        search = CapacitySearch(self._terminals)
-        for rate in search.list_rates(self._fitted_rate):
-            self._set_rate(rate)
-            search.record(rate, self._next_second(), self._machine)
-        self.limited_by = search.limited_by
-        self.change_rate(1.0)
-        return search.highest
-
     def _ramp_up(self, rate: float, times: float, top: float) -> float:
         """Raise the request rate each second, and return the best throughput answered in time.
 
@@ -254,9 +255,9 @@ class LoadControl:
         best, bad = 0.0, 0
         while bad < _BAD_SECONDS and best < STEADY_SHARE * top:
             self._set_rate(rate)
-            second = self._next_second()
+            second = self.next_second()
             healthy = second.p99_ms <= SLOW_MS and not _is_refusing(second)
-            in_time = healthy and second.waiting < self._terminals / 2
+            in_time = healthy and second.waiting < self.terminals / 2
             best = max(best, second.rate + second.undecided) if in_time else best
             bad = 0 if in_time else bad + 1
             rate = min(top, rate * times)
@@ -300,7 +301,7 @@ class LoadControl:
                 return True
         return False
 
-    def _next_second(self) -> Progress:
+    def next_second(self) -> Progress:
         """Wait for the generator's next progress report, and return it."""
         self._recent.clear()
         while not self._recent:
@@ -315,7 +316,9 @@ class LoadControl:
         refused = progress.refused if self._counts_refusals() else 0
         handled = progress.rate + progress.undecided + refused
         enough = handled >= share * self._rate - math.sqrt(self._rate)
-        return enough and progress.waiting < self._terminals / 2
+        # A generator that is behind keeps its backlog in the schedule, where nothing is waiting.
+        is_on_time = progress.overdue <= handled / 2
+        return enough and is_on_time and progress.waiting < self.terminals / 2
 
     @property
     def is_stalled(self) -> bool:

@@ -43,7 +43,7 @@ from loadtest.drills.steps import leadership, resources  # noqa: F401 (they regi
 from loadtest.drills.steps.alerts import check_alert_steps
 from loadtest.drills.steps.base import Step, describe_step
 from loadtest.drills.steps.cutover import Cutover
-from loadtest.drills.steps.load import Hold, Rate, Steady
+from loadtest.drills.steps.load import Hold, MeasureCapacity, Rate, Steady
 from loadtest.drills.steps.renewal.step import Renewal
 from loadtest.drills.steps.repair import Heal, Operators
 from loadtest.drills.steps.replication import Await, AwaitInSync
@@ -361,6 +361,8 @@ def check_values(drill: Drill) -> None:
         check_non_negative(drill.thresholds, Thresholds.__struct_fields__)
     if (services := drill.thresholds.services or 0) > len(OFFERED):
         problems.add(f"thresholds: services: expected at most {len(OFFERED)}, not {services}")
+    if drill.thresholds.at_peak and not any(isinstance(s, MeasureCapacity) for s in drill.steps):
+        problems.add('thresholds: at_peak needs a step { do = "carries" }, which holds the peak')
     for step in drill.steps:
         with problems.catching(), files.naming(describe_step(step)):
             check_non_negative(step, _NON_NEGATIVE)

@@ -123,6 +123,9 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     by_type: TypeLimits | None = None
     """[Limits on one type of request](verdicts.md#limits-on-one-type-of-request), such as
     `by_type.refund.max_p99_ms = 300`."""
+    at_peak: bool = False
+    """Whether the limits on latency and errors apply to each peak that a step `carries`
+    [holds](capacity.md#limits-at-the-peak), instead of the whole run."""
 
     def __post_init__(self) -> None:
         schema.move_alias(self, "max_downtime_ms", "longest_gap_ms")

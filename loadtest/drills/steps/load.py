@@ -7,6 +7,14 @@ from typing import Annotated, Final
 import msgspec
 
 from deploy.clusters.interface import Ability
+from loadtest.drills.control.capacity import (
+    MAX_NODE_CPU,
+    MIN_NODE_CPU,
+    choose_node_cpu,
+    hold_peak,
+    is_within_reach,
+    saturate,
+)
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.steps.base import LoadContext, Step, StepContext, wait_if_required
 from loadtest.evidence.events import (
@@ -17,6 +25,8 @@ from loadtest.evidence.events import (
     Overloaded,
     RateChanged,
 )
+from loadtest.runs.watch import DrillFailed
+from loadtest.stress.cpu_limit import cpu_limit
 from loadtest.stress.overload import OverloadPlan, run_overload
 
 
@@ -65,22 +75,43 @@ class RollOver(Step, frozen=True, tag="roll-over"):
 
 
 class MeasureCapacity(Step, frozen=True, tag="carries"):
-    """Measure the cluster's current capacity, which must reach the drill's rate (the planned peak).
+    """Measure the cluster's capacity, and then hold the drill's rate (the planned peak).
 
-    `state` labels the result.
+    `state` labels the result. `node_cpu`: the cores that each node has for both. Without it, the
+    capacity is measured with a share that suits this machine, and the peak is held without a limit.
     """
 
     state: str
     state_ja: str = ""
     within_s: float = 90.0
+    node_cpu: Annotated[float, msgspec.Meta(ge=MIN_NODE_CPU, le=MAX_NODE_CPU)] | None = None
 
     def __call__(self, context: StepContext) -> None:
-        """Measure and log the cluster's highest throughput, then wait for the load to be steady."""
-        rate, peak = context.load.measure_capacity(), context.load.requested_rate
-        labels = self.state, self.state_ja or self.state
-        limit = context.load.limited_by
-        context.log.add(CapacityMeasured(*labels, rate, peak, limit is not None, limit))
-        context.load.await_steady(30.0)
+        """Saturate the leader, offer the peak, and wait for the load to be steady again."""
+        cluster, load = context.cluster, context.load
+        leader = context.observer.await_leader(self.within_s, lambda leader: "").node
+        pids = {n.name: pid for n in cluster.topology.nodes if (pid := cluster.pid(n.name))}
+        if self.node_cpu is not None and leader not in pids:
+            raise DrillFailed("node_cpu needs nodes that run as processes on this machine")
+        share, held = self.node_cpu or choose_node_cpu(), None
+        with cpu_limit(pids.values(), share if pids else None):
+            saturation = saturate(load, cluster, pids, leader, share)
+        if is_within_reach(load.requested_rate, saturation, self.node_cpu):
+            with cpu_limit(pids.values(), self.node_cpu):
+                held = hold_peak(load, cluster)
+        context.log.add(
+            CapacityMeasured(
+                state=self.state,
+                state_ja=self.state_ja or self.state,
+                rate=saturation.rate,
+                peak=load.requested_rate,
+                lower_bound=not saturation.is_conclusive,
+                saturation=saturation,
+                is_size_given=self.node_cpu is not None,
+                held=held,
+            )
+        )
+        load.await_steady(self.within_s)
 
 
 _TARGET: Final = "cluster"

@@ -10,6 +10,7 @@ from loadtest.checkers import Finding
 from loadtest.client.services import OFFERED
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
+from loadtest.drills.verdict.capacity import JudgedState
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.summary import NOBODY, RunSummary
 from loadtest.evidence.backlog import Backlog
@@ -29,6 +30,7 @@ from loadtest.verdicts.checks import (
 )
 from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.metrics import LATENCIES, Metric, Trait, metrics_with
+from loadtest.verdicts.periods import PERIOD_METRICS, split_type_limits
 from loadtest.verdicts.request_figures import (
     ByType,
 )
@@ -68,6 +70,7 @@ class Measurements:
     operations: tuple[OperationResult, ...] = ()
     limited_types: ByType = field(default_factory=dict)
     backlog: Backlog | None = None
+    states: tuple[JudgedState, ...] = ()
 
 
 def list_checks(
@@ -91,6 +94,7 @@ def list_checks(
             has_waited = measured.summary.needed_repair or measured.figures.downtime_ongoing
             checks.append(compare(Metric.NEEDED_REPAIR, int(has_waited), 0))
         checks += _check_steps(thresholds, measured.summary, rules)
+        checks += (check for state in measured.states for check in state.checks)
         checks += _check_acquirers(thresholds, measured.acquirers)
     checks += [result.to_check() for result in measured.situations]
     void = _find_void_metrics(checks, measured.summary, rules)
@@ -176,6 +180,8 @@ def _check_requests(
 ) -> list[MeasuredCheck]:
     """Check the downtime, latency and errors that terminals saw."""
     limits = _list_request_limits(thresholds, figures, rules)
+    if thresholds.at_peak:
+        limits = {metric: limit for metric, limit in limits.items() if metric not in PERIOD_METRICS}
     checks = check_requests(
         figures,
         limits,
@@ -215,7 +221,8 @@ def _list_request_limits(
 
 
 def _check_types(thresholds: Thresholds, measured: Measurements) -> Iterator[MeasuredCheck]:
-    for check in check_types(measured.limited_types, thresholds.by_type):
+    limits = split_type_limits(thresholds.by_type)[1] if thresholds.at_peak else thresholds.by_type
+    for check in check_types(measured.limited_types, limits):
         # A drill that was stopped early may have had no time to send a rare type.
         is_void = check.value is None and bool(measured.summary.unplayed)
         yield replace(check, status=Status.VOID) if is_void else check
@@ -240,7 +247,11 @@ def _check_steps(
         if summary.steady_p50_ms and summary.fault_p50_ms is not None:
             ratio = summary.fault_p50_ms / summary.steady_p50_ms
         yield compare(Metric.P50_RATIO, ratio, thresholds.p50_ratio)
+    if thresholds.at_peak and not summary.carried:  # the limits must not go unchecked
+        yield compare(Metric.SUSTAINED_RATE, None, 0)
     for number, capacity in enumerate(summary.carried, 1):
+        if capacity.saturation:  # it is among the `states`
+            continue
         checked = compare(Metric.SUSTAINED_RATE, capacity.rate, capacity.peak, str(number))
         is_delayed = capacity.inconclusive and not thresholds.strict
         yield replace(checked, status=Status.DELAYED) if is_delayed else checked

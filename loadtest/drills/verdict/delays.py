@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics, find_approval_gaps
+from loadtest.drills.verdict.capacity import judge_without_delay, list_excuses
 from loadtest.drills.verdict.checks import Measurements, list_checks
 from loadtest.drills.verdict.measurement import RecordedDrill
 from loadtest.drills.verdict.summary import RunSummary, list_failed_steps
@@ -27,6 +28,7 @@ from loadtest.verdicts.undelayed import UndelayedRun
 def estimate(drill: RecordedDrill, measured: Measurements) -> Iterator[WithoutDelay]:
     """Yield the checks without the delay. A ratio keeps its recorded denominator."""
     assert measured.figures is not None
+    yield from list_excuses(measured.states)
     run = UndelayedRun(drill.evidence.history)
     figures = run.measure(measured.figures, drill.measure_figures)
     summary = measured.summary
@@ -45,6 +47,7 @@ def estimate(drill: RecordedDrill, measured: Measurements) -> Iterator[WithoutDe
         impact=impact,
         backlog=drill.measure_backlog(run.history, figures),
         limited_types=drill.measure_limited_types(run.history, figures),
+        states=judge_without_delay(measured.states, run.history, figures, drill.thresholds),
     )
     yield WithoutDelay(run.source, list_checks(drill.thresholds, best, drill.rules))
 
@@ -78,9 +81,8 @@ def _shorten_steps(
         summary = replace(summary, failed_steps=list_failed_steps(remaining))
     if summary.healed_ms is not None and summary.resumed_ms is not None:
         until_ms = summary.healed_ms + summary.resumed_ms
-        summary = replace(
-            summary, resumed_ms=_subtract_delay_ms(delay, summary.healed_ms, until_ms)
-        )
+        delay_ms = sum(delay.of_silence(summary.healed_ms, until_ms))
+        summary = replace(summary, resumed_ms=until_ms - summary.healed_ms - delay_ms)
     return replace(summary, overloads=tuple(overloads))
 
 

@@ -14,6 +14,7 @@ from loadtest.drills.verdict.acquirer_metrics import (
     count_expected_undecided,
     measure_acquirers,
 )
+from loadtest.drills.verdict.capacity import judge_states
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.summary import RunSummary, with_fault_medians
 from loadtest.evidence.backlog import Backlog, find_late_threshold_ms, measure_backlog
@@ -115,6 +116,7 @@ class RecordedDrill:
             operations=tuple(operations),
             limited_types=self.measure_limited_types(history, figures),
             backlog=self.measure_backlog(history, figures),
+            states=judge_states(summary.carried, evidence, figures, self.thresholds),
         )
 
     def measure_backlog(self, history: History, figures: Figures) -> Backlog | None:

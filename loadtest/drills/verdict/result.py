@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from loadtest.checkers import Finding
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
+from loadtest.drills.verdict.capacity import with_rulings
 from loadtest.drills.verdict.checks import Measurements, list_checks
 from loadtest.drills.verdict.halts import Halts
 from loadtest.drills.verdict.rows import Row as Row
@@ -36,6 +37,7 @@ from loadtest.verdicts.formats import rules_of
 from loadtest.verdicts.request_figures import (
     ByType,
 )
+from loadtest.verdicts.server_size import ServerSize, estimate_size
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.text import describe_source
 from loadtest.verdicts.wrong_payments import Example
@@ -75,6 +77,7 @@ class DrillVerdict:
     ordinary: SituationResult | None = None
     by_type: ByType = field(default_factory=dict)
     backlog: Backlog | None = None
+    size: ServerSize | None = None
 
     @property
     def situation_rows(self) -> tuple[SituationResult, ...]:
@@ -107,6 +110,9 @@ def compute_verdict(
     summary, target = measured.summary, measured.target
     checks = list_checks(thresholds, measured, rules)
     checks, source = allow_for_delay(checks, () if thresholds.strict else estimates)
+    if measured.states:
+        summary = replace(summary, carried=with_rulings(measured.states, checks))
+        measured = replace(measured, summary=summary)
     hides_void = rules.is_unified or (rules.names_limits and summary.unplayed)
     maker = RowMaker(checks, shows_void=not hides_void)
     ordinary = next((e for e in measured.situations if e.situation is Situation.ORDINARY), None)
@@ -123,6 +129,7 @@ def compute_verdict(
         situations=tuple(each for each in measured.situations if each is not ordinary),
         ordinary=ordinary,
         backlog=measured.backlog,
+        size=estimate_size(summary.carried),
         losses=measured.losses,
         operations=measured.operations,
         measured_checks=tuple(checks),

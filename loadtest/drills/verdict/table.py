@@ -10,6 +10,7 @@ from loadtest.checkers import Harm, Verdict, combine_verdicts, count_harm
 from loadtest.client.services import OFFERED
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_rows import acquirer_rows
+from loadtest.drills.verdict.capacity import name_peak
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.customer_rows import customer_rows, operation_rows
 from loadtest.drills.verdict.halts import Halts
@@ -23,12 +24,18 @@ from loadtest.drills.verdict.request_rows import (
 )
 from loadtest.drills.verdict.rows import HARM_ROWS, Row, RowMaker
 from loadtest.drills.verdict.summary import RunSummary, describe_bound
-from loadtest.evidence.events import OPERATION, Observed, sentence
+from loadtest.evidence.events import OPERATION, CapacityMeasured, Observed, sentence
 from loadtest.evidence.overload import OverloadResult
 from loadtest.verdicts.checks import Status
 from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.text import HARM_LABELS, count_other_harms, describe_listing
+from loadtest.verdicts.text import (
+    HARM_LABELS,
+    count_other_harms,
+    describe_listing,
+    format_checked_value,
+    format_limit,
+)
 
 
 def list_rows(
@@ -165,9 +172,27 @@ def _capacity_rows(rows: RowMaker, summary: RunSummary) -> Iterator[Row]:
     for number, each in enumerate(summary.carried, 1):
         names = f"carries, {each.state}", f"処理能力、{each.state_ja}"
         value = f"{each.rate:,.0f} requests/s, {each.rate / each.peak:.1f} x the peak"
-        if each.lower_bound:
+        if each.saturation:
+            value = f"at least {value}" if each.lower_bound else value
+        elif each.lower_bound:
             value = f"at least {value}; {describe_bound(each)}"
         yield rows.make(Metric.SUSTAINED_RATE, value, subject=str(number), names=names)
+        yield from _peak_rows(rows, number, each)
+
+
+def _peak_rows(rows: RowMaker, number: int, measured: CapacityMeasured) -> Iterator[Row]:
+    """Yield a row for each check of the peak that a state held."""
+    for check in rows.checks.values():
+        if check.subject.startswith(name_peak(number)):
+            kind = check.subject.removeprefix(name_peak(number))
+            label = check.metric.label
+            names = (
+                f"{label.en} at the peak{kind}, {measured.state}",
+                f"ピーク時の{label.ja}{kind}、{measured.state_ja}",
+            )
+            value, limit = format_checked_value(check).en, format_limit(check) or "0"
+            row = rows.make(check.metric, value, limit, check.subject, names)
+            yield replace(row, is_main=check.status is not Status.MET)
 
 
 def _halts_row(rows: RowMaker, halts: Halts) -> Row:

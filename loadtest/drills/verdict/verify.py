@@ -69,6 +69,8 @@ def _list_facts(verdict: DrillVerdict, rules: Rules) -> dict[str, object]:
         "listing": verdict.listing,
         "impact": verdict.impact,
         "backlog": verdict.backlog,
+        "server size": verdict.size,
+        "capacity": [each for each in verdict.course.carried if each.saturation],
         "situations": verdict.situation_rows,
         "errors": verdict.errors,
         "losses": verdict.losses,

@@ -8,7 +8,7 @@ import click
 import pytest
 from rich.console import Console
 
-from loadtest.cli.drill.commands import capacity
+from loadtest.cli.drill.capacity import capacity
 from loadtest.cli.output import explain, explain_option, load_verdict_lines, show
 from loadtest.drills.runner import DrillResult
 from loadtest.evidence.events import CapacityMeasured

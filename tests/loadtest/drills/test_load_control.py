@@ -11,20 +11,14 @@ from deploy.topology import find
 from loadtest.drills.control.load_control import (
     DEFAULT_MIN_RATE,
     LoadControl,
-    terminals_for_capacity,
 )
 from loadtest.drills.control.survey import has_limited_site
 from loadtest.drills.definition import drill
-from loadtest.drills.verdict.checks import Measurements
-from loadtest.drills.verdict.result import compute_verdict, summarise_events
-from loadtest.evidence.events import CapacityMeasured, EventLog, LoadFitted, sentence
-from loadtest.evidence.ruling import Ruling
-from loadtest.evidence.usage import Limit
+from loadtest.evidence.events import EventLog, LoadFitted, sentence
 from loadtest.load.plan import Progress
 from loadtest.runs.watch import DrillFailed
-from tests.loadtest.drills.test_verdict import PASSED, figures
 from tests.loadtest.fake_cluster import FakeCluster
-from tests.loadtest.timed_history import BUSY, QUIET, STARVED
+from tests.loadtest.timed_history import BUSY, QUIET
 
 TERMINALS = 100
 
@@ -42,7 +36,7 @@ class LimitedCluster(FakeCluster):
         self.control.generator.change_rate = lambda times: self.due.append(rate * times)
         self._most = capacity
         self.refusing = refusing
-        self.generator_share = 0.0
+        self.overdue_share = 0.0
 
     def sleep(self, seconds: float) -> None:
         """Advance the clock, and report one second of load."""
@@ -51,10 +45,9 @@ class LimitedCluster(FakeCluster):
         waiting = TERMINALS if late else 3
         refused = int(served * self.refusing)
         p99_ms = 2000.0 if late else 40.0
+        overdue = int(served * self.overdue_share)
         self.control.record_progress(
-            Progress(
-                0.0, served - refused, 5.0, p99_ms, 0, 0, waiting, refused, self.generator_share
-            )
+            Progress(0.0, served - refused, 5.0, p99_ms, 0, 0, waiting, refused, overdue=overdue)
         )
 
 
@@ -90,13 +83,6 @@ def test_drill_fails_to_start_if_capacity_is_below_the_minimum_rate() -> None:
         LimitedCluster(15).control.fit()
 
 
-def test_capacity_is_the_highest_rate_served_within_the_latency_limit() -> None:
-    cluster = LimitedCluster(500)
-    assert cluster.control.measure_capacity() == pytest.approx(100 * (1.1**3 + 1.1**4 + 1.1**5))
-    assert cluster.due[-1] == 300
-    assert cluster.control.limited_by is None
-
-
 def test_the_load_is_never_reduced_below_the_minimum_rate():
     """On a slow machine, a drill lowers its rate to 20 requests/s at the lowest, or else fails."""
     with pytest.raises(DrillFailed, match="a drill needs 20 requests/s"):
@@ -129,11 +115,10 @@ def test_drill_fails_unless_an_explicitly_requested_rate_is_reached(fitted):
 
 
 @pytest.mark.parametrize("rate", [1, 300])
-def test_refused_requests_count_towards_neither_capacity_nor_a_steady_state(rate):
-    """Refused payments do not count as throughput when a drill measures or awaits load."""
+def test_refused_requests_do_not_count_towards_a_steady_state(rate):
+    """Refused payments do not count as throughput when a drill awaits its load."""
     with pytest.raises(DrillFailed):
         LimitedCluster(2000, rate, refusing=1.0).control.await_steady(5)
-    assert LimitedCluster(2000, refusing=0.5).control.measure_capacity() == 0
 
 
 def test_load_on_a_site_with_limited_services_is_steady_unless_every_request_is_refused():
@@ -149,62 +134,23 @@ def test_load_on_a_site_with_limited_services_is_steady_unless_every_request_is_
         cluster.control.await_steady(5)
 
 
-def measure_constant_latency_cluster(peak, terminals, latency_s):
-    """Ramp against a cluster that has no limit of its own."""
-    cluster, offered = FakeCluster(), [peak]
-    control = LoadControl(cluster, peak, terminals, 20261123, EventLog())
-    control.generator = Mock(change_rate=lambda times: offered.append(peak * times))
-
-    def report_second(seconds):
-        rate, latency_ms = min(offered[-1], terminals / latency_s), 1000 * latency_s
-        control.record_progress(
-            Progress(0.0, rate, latency_ms, latency_ms, 0, 0, int(rate * latency_s))
-        )
-
-    control.hold = report_second
-    rate, limit = control.measure_capacity(), control.limited_by
-    return CapacityMeasured("healthy", "", rate, peak, limit is not None, limit)
+def test_load_is_not_steady_while_its_requests_are_overdue_although_few_are_in_flight():
+    cluster = LimitedCluster(2000)
+    cluster.control.change_rate(1.0)
+    cluster.overdue_share = 1.0
+    with pytest.raises(DrillFailed):
+        cluster.control.await_steady(5)
+    cluster.overdue_share = 0.2  # as behind a slow acquirer, which holds up some terminals
+    cluster.control.await_steady(5)
 
 
-@pytest.mark.parametrize(
-    ("terminals", "ruling"),
-    [(terminals_for_capacity(500), Ruling.PASS), (200, Ruling.INCONCLUSIVE)],
-)
-@pytest.mark.parametrize("latency_s", [0.25, 0.35])
-def test_capacity_is_a_lower_bound_if_the_ramp_runs_out_of_terminals(terminals, ruling, latency_s):
-    """If the load generator is the bottleneck, capacity is reported as "at least" its result."""
-    measured = measure_constant_latency_cluster(500, terminals, latency_s)
-    measurements = Measurements(figures(), summarise_events([measured]), PASSED)
-    verdict = compute_verdict(drill.Thresholds(), measurements)
-    assert verdict.ruling is ruling
-    (row,) = (each for each in verdict.rows if each.label.startswith("capacity"))
-    assert row.value.startswith("at least")
-
-
-@pytest.mark.parametrize(
-    ("generator_share", "machine", "limit"),
-    [
-        (0.1, QUIET, None),
-        (0.6, QUIET, Limit.GENERATOR),
-        (0.1, BUSY, None),
-        (0.6, STARVED, Limit.MACHINE),
-    ],
-)
-def test_capacity_is_the_clusters_only_if_nothing_else_held_the_load_back(
-    generator_share, machine, limit
-):
-    cluster = LimitedCluster(500, fitted=True)
-    cluster.generator_share = generator_share
+@pytest.mark.parametrize(("machine", "is_advised"), [(QUIET, False), (BUSY, True)])
+def test_slow_machine_is_told_to_stop_other_programs_only_if_some_work(machine, is_advised):
+    cluster = LimitedCluster(15)
     cluster.control.record_machine(machine)
-    assert 430 < cluster.control.measure_capacity() <= 500
-    assert cluster.control.limited_by is limit
-
-
-def test_ramp_that_ends_in_refusals_measures_the_cluster_on_a_crowded_machine_too():
-    cluster = LimitedCluster(500, refusing=0.5, fitted=True)
-    cluster.control.record_machine(STARVED)
-    assert cluster.control.measure_capacity() == 0
-    assert cluster.control.limited_by is None
+    with pytest.raises(DrillFailed) as problem:
+        cluster.control.fit()
+    assert ("other programs" in str(problem.value)) is is_advised
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from loadtest.cli import compare, machine_check, review
 from loadtest.cli.bench import commands as bench
-from loadtest.cli.drill import commands as drill
+from loadtest.cli.drill.capacity import capacity
 from loadtest.cli.machine_check import ALLOW_BUSY, warn_if_busy
 from loadtest.runs import machine_load
 from loadtest.runs.machine import Reading
@@ -52,7 +52,7 @@ def test_only_lasting_work_that_leaves_few_cores_gets_a_warning(use, capsys, sha
     [
         (review.review, []),
         (compare.compare, ["--quick"]),
-        (drill.capacity, []),
+        (capacity, []),
         (bench.bench, []),
         *((bench.bench, [name]) for name in bench.bench.commands),
     ],
@@ -79,7 +79,7 @@ def test_variable_skips_the_check(use, monkeypatch):
     warn_if_busy()
     assert sample.called
     monkeypatch.setenv(ALLOW_BUSY, "maybe")
-    assert ALLOW_BUSY in CliRunner().invoke(drill.capacity).stderr
+    assert ALLOW_BUSY in CliRunner().invoke(capacity).stderr
 
 
 @pytest.mark.parametrize(("pids", "warns"), [({}, True), ({2**30: "a1"}, False)])

@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace as changed
 
 from loadtest.checkers import Verdict
 from loadtest.client.services import Service
-from loadtest.drills.control.capacity import CapacitySearch
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import count_expected_undecided
 from loadtest.drills.verdict.checks import Measurements
@@ -18,7 +18,6 @@ from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.events import Healed, Injected
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.meter import Meter
-from loadtest.load.plan import Progress
 from loadtest.load.verdict import LoadThresholds, list_checks, list_undecided_checks
 from loadtest.verdicts.checks import check_finding, compare
 from loadtest.verdicts.decide import rule
@@ -84,13 +83,19 @@ def test_live_throughput_counts_only_real_decisions(code, is_served):
     assert (second.rate > 0, second.undecided) == (is_served, int(not is_served))
 
 
-def test_capacity_ends_where_the_acquirer_is_full():
-    search = CapacitySearch(1000)
-    for rate in search.list_rates(100):
-        undecided = round(max(0, rate - 200))
-        search.record(rate, Progress(0, rate - undecided, 5, 9, 0, 0, 3, undecided=undecided), None)
-    assert 170 < search.highest <= 200
-    assert search.limited_by is None
+@pytest.mark.parametrize(("late_ms", "slow_ms", "overdue"), [(0, 3000, 0), (1500, 5, 1)])
+def test_live_progress_counts_a_late_start_as_overdue_but_not_a_slow_answer(
+    late_ms, slow_ms, overdue
+):
+    history = evidence_of((Service.CREDIT, 1, 2, "00")).history
+    times = {"intended_ms": 0, "sent_ms": late_ms, "heard_ms": late_ms + slow_ms}
+
+    async def count():
+        meter = Meter(0, lambda line: None)
+        meter.count(history.intents[0].request, changed(history.heard[0], **times), 0)
+        return meter.take_progress(waiting=0, unknown=0)
+
+    assert asyncio.run(count()).overdue == overdue
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,6 @@ from loadtest.client.history import (
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
-from loadtest.drills.control.capacity import CapacitySearch
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.evaluation import evaluate_evidence, evaluate_folder
 from loadtest.drills.verdict.result import summarise_events
@@ -27,7 +26,6 @@ from loadtest.evidence.events import Steady, Stopped
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.baseline import read_baseline
 from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
-from loadtest.load.plan import Progress
 from loadtest.load.verdict import LoadThresholds
 from loadtest.runs.seal import write_json
 from tests.loadtest.drills.test_acquirer_metrics import (
@@ -45,7 +43,7 @@ LOST = {"took_ms": 5000, "result": Result.UNKNOWN}
 REFUSED = {"result": Result.REFUSED}
 UNDECIDED = {"result": Result.DECLINED, "code": "91"}
 DECLINED = {"result": Result.DECLINED, "code": "51"}
-SLIGHTLY_BUSY = changed(IDLE, waits=(CoreWait(0, 1000, 20, 100),))
+SLIGHTLY_BUSY = changed(IDLE, waits=(CoreWait(0, 1000, 20, 100, 100, 20),))
 
 
 def sale(due_ms, *, late_ms=0, took_ms=5, result=Result.OK, code="00", terminal=None):
@@ -127,29 +125,11 @@ def test_delay_in_one_ramp_step_does_not_excuse_the_next(judge, late_ms, fault):
     assert judge(sales(trouble, RAMP), RAMP, min_rate=30) is Ruling.FAIL
 
 
-@pytest.mark.parametrize(
-    ("served_share", "waiting", "machine"),
-    [(0.25, 150, IDLE), (0.25, 150, SLIGHTLY_BUSY), (0.7, 110, IDLE)],
-    ids=["idle", "slightly-busy", "terminals-waiting"],
-)
-def test_capacity_is_no_lower_bound_if_the_cluster_froze(served_share, waiting, machine):
-    search = CapacitySearch(200)
-    for second, rate in enumerate(search.list_rates(waiting / (1 - served_share))):
-        if second < 2:
-            progress = Progress(second, rate, 5, 9, 0, 0, 1)
-        elif second == 2:
-            progress = Progress(second, served_share * rate, 5, 9, 0, 0, waiting)
-        else:
-            progress = Progress(second, 0, 0, 0, 0, 0, 200)
-        search.record(rate, progress, machine)
-    assert search.limited_by is None
-
-
 @pytest.mark.parametrize("span_ms", [450, 50], ids=["sampler-waited-too", "sampler-ran"])
 def test_long_wait_for_a_core_counts_in_full(judge, span_ms):
     """The kernel reports a wait when it ends, however many samples were taken meanwhile."""
     lines = sales(lambda at: 3000 <= at < 3400 and {"took_ms": 3405 - at})
-    sample = changed(IDLE, at_ms=4000, waits=(CoreWait(3425, span_ms, 400, 400),))
+    sample = changed(IDLE, at_ms=4000, waits=(CoreWait(3425, span_ms, 400, 400, 400, 400),))
     assert judge([*lines, sample], max_gap_ms=200) is Ruling.INCONCLUSIVE
 
 
@@ -242,5 +222,5 @@ def test_stopped_drill_fails_for_what_terminals_saw(limits):
 def test_wait_for_a_core_is_not_subtracted_from_each_of_several_requests_in_turn(judge, wait_ms):
     """One terminal's sales take 12 ms each. At most 30% of that time was a wait for a core."""
     lines = sales(lambda at: {"took_ms": 12, "terminal": "T"}, replace(STEADY, rate=80))
-    waits = tuple(CoreWait(at_ms, 50, wait_ms, wait_ms) for at_ms in range(50, 9100, 50))
+    waits = tuple(CoreWait(at_ms, 50, *[wait_ms] * 4) for at_ms in range(50, 9100, 50))
     assert judge([*lines, changed(IDLE, at_ms=9100, waits=waits)], max_p50_ms=2) is Ruling.FAIL

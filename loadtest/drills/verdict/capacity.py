@@ -1,0 +1,213 @@
+"""Judges the steps `carries`: what limited each saturated leader, and whether it held the peak."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+from typing import Final
+
+from msgspec.structs import replace as changed
+
+from loadtest.client.history import History
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.evidence.attribution import Cause, attribute
+from loadtest.evidence.events import CapacityMeasured
+from loadtest.evidence.ledger import Evidence
+from loadtest.evidence.metrics import Figures
+from loadtest.evidence.payments import SLOW_MS
+from loadtest.evidence.saturation import Bottleneck
+from loadtest.evidence.usage import FULL_SHARE, Limit
+from loadtest.verdicts.checks import MeasuredCheck, Status, compare
+from loadtest.verdicts.decide import WithoutDelay, rule
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.periods import (
+    JudgedPeriod,
+    LoadPeriod,
+    check_types_across,
+    complete_limits,
+    judge_periods,
+)
+
+_RESOURCES: Final = {
+    Cause.DISK: Bottleneck.DISK,
+    Cause.REPLICATION: Bottleneck.REPLICATION,
+    Cause.DATABASE_COMMIT: Bottleneck.DATABASE,
+    Cause.DATABASE_READS: Bottleneck.DATABASE,
+    Cause.ACQUIRER: Bottleneck.ACQUIRER,
+    Cause.GENERATOR: Bottleneck.GENERATOR,
+}
+
+_THROTTLED_SHARE: Final = 0.05
+
+_OF_THROUGHPUT: Final = frozenset(
+    {Metric.ELAPSED_PERCENT, Metric.SERVED_SHARE, Metric.MEDIAN_GROWTH}
+)
+"""The conditions that a peak meets if the cluster keeps up with it, at whatever latency."""
+
+
+@dataclass(frozen=True, slots=True)
+class JudgedState:
+    """One step's measurement with its checks, whose subjects start with its `number`.
+
+    `excuse` is the part of the test that kept the cluster from the peak, if one did.
+    """
+
+    number: int
+    measured: CapacityMeasured
+    checks: tuple[MeasuredCheck, ...]
+    has_kept_up: bool
+    excuse: Limit | None
+
+
+def judge_states(
+    carried: Sequence[CapacityMeasured],
+    evidence: Evidence,
+    figures: Figures,
+    thresholds: Thresholds,
+) -> tuple[JudgedState, ...]:
+    """Judge each measurement that saturated a leader. Those before evidence format 11 did not."""
+    peaks = _judge_peaks(carried, evidence.history, figures, thresholds)
+    return tuple(
+        _judge_state(number, measured, peaks.get(number), evidence, thresholds)
+        for number, measured in enumerate(carried, 1)
+        if measured.saturation
+    )
+
+
+def _judge_peaks(
+    carried: Sequence[CapacityMeasured], history: History, figures: Figures, thresholds: Thresholds
+) -> dict[int, JudgedPeriod]:
+    """Judge each peak that was held, by the number of its step."""
+    periods = {
+        number: LoadPeriod(each.held.from_ms, each.held.to_ms, each.peak)
+        for number, each in enumerate(carried, 1)
+        if each.held
+    }
+    if not periods:
+        return {}
+    limits = complete_limits(thresholds.given_limits if thresholds.at_peak else {}, SLOW_MS)
+    by_type = thresholds.by_type if thresholds.at_peak else None
+    judged = judge_periods(history, figures, periods.values(), limits, by_type)
+    return dict(zip(periods, judged, strict=True))
+
+
+def _list_peak_checks(
+    number: int, peak: JudgedPeriod, thresholds: Thresholds
+) -> Iterator[MeasuredCheck]:
+    """Yield a held peak's checks. A type that it lacks misses its limits."""
+    checks = [check for check in peak.checks if not check.subject]
+    if thresholds.at_peak:
+        checks += check_types_across([peak], thresholds.by_type)
+    for check in checks:
+        kind = f" ({check.subject})" if check.subject else ""
+        yield replace(check, subject=name_peak(number) + kind, detail="")
+
+
+def name_peak(number: int) -> str:
+    """Return the subject of the checks on a step's peak. Those on a type add it in brackets."""
+    return f"{number} at the peak"
+
+
+def _judge_state(
+    number: int,
+    measured: CapacityMeasured,
+    peak: JudgedPeriod | None,
+    evidence: Evidence,
+    thresholds: Thresholds,
+) -> JudgedState:
+    saturation = measured.saturation
+    assert saturation is not None
+    if not saturation.is_conclusive and not saturation.bottleneck:
+        found = find_bottleneck(evidence, saturation.from_ms, saturation.to_ms)
+        if found is Bottleneck.UNKNOWN and saturation.in_flight >= _count_terminals(evidence):
+            found = Bottleneck.TERMINALS
+        saturation = replace(saturation, bottleneck=found)
+        measured = changed(measured, saturation=saturation, limited_by=found.limit)
+    has_kept_up = peak is not None and not any(e.metric in _OF_THROUGHPUT for e in peak.missed)
+    if peak and measured.held:
+        p99_ms = peak.latency.get(Metric.P99)
+        held = replace(measured.held, served_per_s=round(peak.served_per_s, 1), p99_ms=p99_ms)
+        measured = changed(measured, held=held)
+    if has_kept_up and measured.rate < measured.peak:
+        # The cluster has then shown more than its saturation did.
+        measured = changed(measured, rate=measured.peak, lower_bound=True)
+    checks = [compare(Metric.SUSTAINED_RATE, measured.rate, measured.peak, str(number))]
+    if peak:
+        checks += _list_peak_checks(number, peak, thresholds)
+    excuse = None if has_kept_up else _find_excuse(measured, evidence)
+    return JudgedState(number, measured, tuple(checks), has_kept_up, excuse)
+
+
+def _find_excuse(measured: CapacityMeasured, evidence: Evidence) -> Limit | None:
+    """Return the part of the test that explains why a peak was not served, if one does."""
+    saturation, held = measured.saturation, measured.held
+    assert saturation is not None
+    if not saturation.rate or (measured.is_size_given and saturation.is_conclusive):
+        return None
+    latency_s = saturation.in_flight / saturation.rate
+    # If the saturation's latency was not the machine's doing, the peak would have it too.
+    is_usual = saturation.bottleneck not in (None, Bottleneck.MACHINE, Bottleneck.GENERATOR)
+    lacks_terminals = measured.peak * latency_s > _count_terminals(evidence) / 2
+    if is_usual and lacks_terminals and latency_s <= SLOW_MS / 1000:
+        return Limit.TERMINALS
+    if held is None or not held.served_per_s:  # delay slows a cluster down, but does not stop it
+        return None
+    return find_bottleneck(evidence, held.from_ms, held.to_ms).limit
+
+
+def _count_terminals(evidence: Evidence) -> int:
+    return max((header.terminals for header in evidence.history.headers), default=0)
+
+
+def find_bottleneck(evidence: Evidence, from_ms: float, to_ms: float) -> Bottleneck:
+    """Name what was used up in a period, or else the resource with most of its latency."""
+    history = evidence.history
+    if samples := [sample for sample in history.machine if from_ms < sample.at_ms <= to_ms]:
+        is_throttled = fmean(sample.throttled_share for sample in samples) >= _THROTTLED_SHARE
+        if is_throttled or fmean(sample.busy_share for sample in samples) >= FULL_SHARE:
+            return Bottleneck.MACHINE
+        if fmean(sample.generator_cores for sample in samples) >= FULL_SHARE:
+            return Bottleneck.GENERATOR
+    totals_ms: Counter[Bottleneck] = Counter()
+    for request in attribute(history, evidence.acquirers):
+        if from_ms < request.record.heard_ms <= to_ms:
+            for cause, waited_ms in request.causes.items():
+                totals_ms[_RESOURCES.get(cause, Bottleneck.UNKNOWN)] += round(waited_ms)
+    return max(totals_ms, key=totals_ms.__getitem__, default=Bottleneck.UNKNOWN)
+
+
+def judge_without_delay(
+    states: Sequence[JudgedState], history: History, figures: Figures, thresholds: Thresholds
+) -> tuple[JudgedState, ...]:
+    """Check again, on a history without delay, the peaks with which the cluster kept up."""
+    peaks = _judge_peaks([state.measured for state in states], history, figures, thresholds)
+    return tuple(
+        replace(
+            state, checks=tuple(_list_peak_checks(state.number, peaks[state.number], thresholds))
+        )
+        if state.has_kept_up
+        else state
+        for state in states
+    )
+
+
+def list_excuses(states: Sequence[JudgedState]) -> Iterator[WithoutDelay]:
+    """Yield, for each peak that the test itself could not serve, checks without a known bound."""
+    for state in states:
+        if state.excuse:
+            unbounded = [replace(e, status=Status.MET, value=math.inf) for e in state.checks]
+            yield WithoutDelay(state.excuse, unbounded)
+
+
+def with_rulings(
+    states: Sequence[JudgedState], decided: Sequence[MeasuredCheck]
+) -> tuple[CapacityMeasured, ...]:
+    """Return each state's measurement with the ruling that its `decided` checks give it."""
+    by_key = {check.key: check for check in decided}
+    return tuple(
+        changed(state.measured, ruling=rule([by_key[check.key] for check in state.checks]))
+        for state in states
+    )
