@@ -132,6 +132,12 @@ class MeasuredDelay:
         """
         return self.of_silence(from_ms, to_ms, max(OUTAGE_MS, (to_ms - from_ms) / 2))
 
+    def of_downtime(self, from_ms: float, to_ms: float, lag_ms: float) -> Delay:
+        """Return the delay in a run's downtime, which for a cluster is a silence at any length."""
+        if self._floors and self._floors.has_commits:
+            return self.of_outage(from_ms, to_ms)
+        return self.of_period(from_ms, to_ms, lag_ms)
+
     def of_period(self, from_ms: float, to_ms: float, lag_ms: float = 0.0) -> Delay:
         """Return the delay in a period in which a request was waiting.
 

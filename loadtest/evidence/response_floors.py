@@ -25,6 +25,10 @@ _COMMITS_IN_SERIES: Final = 2  # a request's own, and the one that was under way
 _MIN_GROWTH_MS: Final = 30.0
 """A smaller rise of the quickest latency from one second to the next is jitter."""
 
+_GROWING_S: Final = 3
+_GROWTH_SPREAD: Final = 4
+"""A backlog grows in three seconds in a row, and by at most four times as much in any of them."""
+
 
 class ResponseFloors:
     """The floors of a run, and the part of its backlogs that waits for a core built up.
@@ -48,6 +52,11 @@ class ResponseFloors:
             for second in _list_full_seconds(history)
         }
         self._backlog_ms = _follow_backlog(quickest_ms, waited_ms)
+
+    @property
+    def has_commits(self) -> bool:
+        """Whether any response came with a node's stages, which a user's own system lacks."""
+        return bool(self._commit_ms)
 
     def find_fixed_ms(self, record: ResultRecord) -> float:
         """Return how long a request waited for disks, links and timers, at the least."""
@@ -110,7 +119,15 @@ def _follow_backlog(quickest_ms: dict[int, float], waited_ms: dict[int, float]) 
     backlogs_ms = {}
     backlog_ms = 0.0
     for second in sorted(quickest_ms):
-        if second - 1 in growth_ms or second + 1 in growth_ms:
-            backlog_ms += min(growth_ms.get(second, 0.0), waited_ms.get(second, 0.0))
-        backlog_ms = backlogs_ms[second] = min(backlog_ms, quickest_ms[second])
+        built_ms = min(_find_steady_growth_ms(growth_ms, second), waited_ms.get(second, 0.0))
+        backlog_ms = backlogs_ms[second] = min(backlog_ms + built_ms, quickest_ms[second])
     return backlogs_ms
+
+
+def _find_steady_growth_ms(growth_ms: dict[int, float], second: int) -> float:
+    """Return the part of a second's growth that lasted, unlike a fault's onset or jitter."""
+    lasting_ms = max(
+        min(growth_ms.get(each, 0.0) for each in range(first, first + _GROWING_S))
+        for first in range(second - _GROWING_S + 1, second + 1)
+    )
+    return min(growth_ms.get(second, 0.0), _GROWTH_SPREAD * lasting_ms)

@@ -56,7 +56,7 @@ _LABELS: Final[Mapping[Bottleneck, BilingualText]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Saturation:
-    """The result of keeping `in_flight` terminals busy between two times.
+    """The result of keeping `in_flight` terminals busy from `began_ms`, measured from `from_ms`.
 
     `rates` has the requests/s of each window. Every node had `node_cpu` cores, of which the leader
     used `leader_cores`, and `idle_cores` just before, without any load. `memory_mib` is the largest
@@ -64,6 +64,7 @@ class Saturation:
     a `bottleneck`. The step sets it if many requests failed, and the verdict does otherwise.
     """
 
+    began_ms: float
     from_ms: float
     to_ms: float
     in_flight: int
@@ -89,9 +90,13 @@ class Saturation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeldPeak:
-    """When the planned peak was offered. The verdict adds what was served, and how quickly."""
+    """When the planned peak was offered. The verdict adds what was served, and how quickly.
+
+    `elapsed_percent` is below 100 if the load fell behind, and so was ended early.
+    """
 
     from_ms: float
     to_ms: float
+    elapsed_percent: float = 100.0
     served_per_s: float | None = None
     p99_ms: float | None = None

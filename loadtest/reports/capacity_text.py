@@ -113,7 +113,7 @@ def _describe_peak(states: Sequence[CapacityMeasured], share: float | None) -> l
 def _describe_size(size: ServerSize, peak: float) -> Iterator[BilingualText]:
     key = "size_at_most" if size.is_upper_bound else "size_about"
     yield filled(key, peak, size.cores, size.measured_cores)
-    if size.cores > 1:
+    if size.cores > 1 and not size.is_upper_bound:
         yield word("size_over_one_core")
     headroom = same(f"{_round_down(size.headroom):.2f}")
     if size.is_upper_bound:

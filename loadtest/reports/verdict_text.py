@@ -40,7 +40,9 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
     else:
         sentences = [_describe_pass(verdict, is_sampled=is_sampled), *remarks]
     states = verdict.course.carried
-    if verdict.ruling is not Ruling.PASS and states and states[0].saturation:
+    # A drill that broke off has not measured every state, so only its table shows the others.
+    is_measured = states and states[0].saturation and verdict.course.is_complete
+    if is_measured and verdict.ruling is not Ruling.PASS:
         sentences.append(describe_capacity(states, verdict.size))
     return paragraph([*sentences, *_describe_backlog(verdict)])
 

@@ -60,6 +60,8 @@ class _Budget:
         at_s, used_s = time.monotonic(), read_cpu_s(self._process.pid)
         change_s = (at_s - self._at_s) * self._cores - (used_s - self._used_s)
         self._balance_s = min(self._balance_s + change_s, _BURST_S * self._cores)
+        if self.is_paused and used_s > self._used_s:  # another limiter may have resumed it
+            self._process.send_signal(signal.SIGSTOP)
         self._at_s, self._used_s = at_s, used_s
         self.set_paused(self._balance_s < 0)
 
@@ -76,7 +78,10 @@ def _main(cores: float, pids: Iterable[int]) -> None:
     The first pause is reported by a byte on standard output.
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-    budgets = [_Budget(pid, cores) for pid in pids]
+    budgets = []
+    for pid in pids:
+        with suppress(OSError, psutil.NoSuchProcess):  # the others must still be limited
+            budgets.append(_Budget(pid, cores))
     has_reported = False
     try:
         while not select.select([sys.stdin], [], [], _TICK_S)[0]:

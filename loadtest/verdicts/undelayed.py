@@ -71,7 +71,7 @@ class UndelayedRun:
         to_ms = from_ms + recorded.longest_gap_ms
         sent_ms = (each.sent_ms for each in self._recorded.heard if each.heard_ms > from_ms)
         from_ms = min(to_ms, max(from_ms, min(sent_ms, default=from_ms)))
-        delay = self.delay.of_period(from_ms, to_ms, recorded.generator_stall_ms)
+        delay = self.delay.of_downtime(from_ms, to_ms, recorded.generator_stall_ms)
         return to_ms - from_ms - sum(delay)
 
     def _move_results(self) -> Iterator[ResultRecord]:

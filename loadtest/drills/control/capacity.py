@@ -48,11 +48,14 @@ _MIN_GROWTH: Final = 1.15
 _MAX_WARM_UP_S: Final = 8
 _WINDOWS: Final = 3
 _WINDOW_S: Final = 2
-_PEAK_WARM_UP_S: Final = 1
 _PEAK_S: Final = 6
+_MIN_PEAK: Final = 5.0  # requests/s; at a lower rate, none might be due
 
 _REACH: Final = 2.0
 """A peak this many times what a core is estimated to serve is beyond the estimate's error."""
+
+_REACH_OF_LOWER_BOUND: Final = 4.0
+"""A leader that is not saturated forms small batches, so it spends more on each request."""
 
 
 def choose_node_cpu() -> float:
@@ -77,11 +80,13 @@ def saturate(
         read_idle_cores = _watch_cpu(clock, pids.get(leader))
         load.next_second()
         idle_cores = read_idle_cores()
+        began_ms = clock.now_ms()
         in_flight = _find_in_flight(load, clock, pids.get(leader), node_cpu)
         from_ms, read_leader_cores = clock.now_ms(), _watch_cpu(clock, pids.get(leader))
         windows = [[load.next_second() for _ in range(_WINDOW_S)] for _ in range(_WINDOWS)]
         to_ms, leader_cores = clock.now_ms(), read_leader_cores()
     return Saturation(
+        began_ms=began_ms,
         from_ms=from_ms,
         to_ms=to_ms,
         in_flight=in_flight,
@@ -157,25 +162,32 @@ def _read_memory_mib(pids: Mapping[str, int]) -> float | None:
 
 def is_within_reach(peak: float, saturation: Saturation, given_cpu: float | None) -> bool:
     """Whether a peak is worth offering to nodes with `given_cpu` cores, or with a whole core."""
+    if given_cpu is not None and saturation.is_conclusive:
+        return peak <= saturation.rate
     if not saturation.leader_cores:
         return saturation.rate > 0
     rate_per_core = saturation.rate / saturation.leader_cores
-    return peak <= _REACH * rate_per_core * min(1.0, given_cpu or 1.0)
+    reach = _REACH if saturation.is_conclusive else _REACH_OF_LOWER_BOUND
+    return peak <= reach * rate_per_core * min(1.0, given_cpu or 1.0)
 
 
 def hold_peak(load: LoadControl, clock: Clock) -> HeldPeak:
     """Offer the drill's requested rate for a few seconds, and return when that was.
 
-    It ends early if the load falls behind, so that the backlog stays short.
+    It ends early if the load stays behind, so that the backlog is short.
     """
     load.next_second()  # by which the requests of a saturation have ended
-    with load.at_requested_rate():
-        began_ms = from_ms = clock.now_ms()
-        for number in range(1, _PEAK_WARM_UP_S + _PEAK_S + 1):
-            second = load.next_second()
-            is_behind = second.overdue > second.rate / 2 or second.waiting > load.terminals / 2
-            if is_behind and number > _PEAK_WARM_UP_S:
-                return HeldPeak(from_ms=began_ms, to_ms=clock.now_ms())
-            if number == _PEAK_WARM_UP_S:
-                from_ms = clock.now_ms()
-        return HeldPeak(from_ms=from_ms, to_ms=clock.now_ms())
+    with load.at_rate(max(load.requested_rate, _MIN_PEAK)):
+        was_behind = _is_behind(load.next_second(), load.terminals)  # this second is a warm-up
+        from_ms = clock.now_ms()
+        for elapsed_s in range(1, _PEAK_S + 1):
+            is_behind = _is_behind(load.next_second(), load.terminals)
+            if was_behind and is_behind and elapsed_s > 1:
+                break
+            was_behind = is_behind
+        percent = round(100 * elapsed_s / _PEAK_S)
+        return HeldPeak(from_ms=from_ms, to_ms=clock.now_ms(), elapsed_percent=percent)
+
+
+def _is_behind(second: Progress, terminals: int) -> bool:
+    return second.overdue > second.rate / 2 or second.waiting > terminals / 2

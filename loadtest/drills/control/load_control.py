@@ -161,9 +161,9 @@ class LoadControl:
             self._set_rate(self._rate)
 
     @contextmanager
-    def at_requested_rate(self) -> Iterator[None]:
-        """In the block, offer the requested rate, even if the load was fitted to a lower one."""
-        self._set_rate(self.requested_rate)
+    def at_rate(self, rate: float) -> Iterator[None]:
+        """Offer `rate` requests/s in the block, and the drill's base rate after it."""
+        self._set_rate(rate)
         try:
             yield
         finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Annotated, Final
 
 import msgspec
@@ -96,6 +97,8 @@ class MeasureCapacity(Step, frozen=True, tag="carries"):
         share, held = self.node_cpu or choose_node_cpu(), None
         with cpu_limit(pids.values(), share if pids else None):
             saturation = saturate(load, cluster, pids, leader, share)
+        if (successor := context.observer.leader()) and successor.node != leader:
+            saturation = replace(saturation, leader_cores=None)  # it was a follower's in part
         if is_within_reach(load.requested_rate, saturation, self.node_cpu):
             with cpu_limit(pids.values(), self.node_cpu):
                 held = hold_peak(load, cluster)

@@ -18,12 +18,13 @@ from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.payments import SLOW_MS
-from loadtest.evidence.saturation import Bottleneck
+from loadtest.evidence.saturation import Bottleneck, HeldPeak
 from loadtest.evidence.usage import FULL_SHARE, Limit
 from loadtest.verdicts.checks import MeasuredCheck, Status, compare
 from loadtest.verdicts.decide import WithoutDelay, rule
 from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.periods import (
+    MIN_ELAPSED_PERCENT,
     JudgedPeriod,
     LoadPeriod,
     check_types_across,
@@ -39,6 +40,8 @@ _RESOURCES: Final = {
     Cause.ACQUIRER: Bottleneck.ACQUIRER,
     Cause.GENERATOR: Bottleneck.GENERATOR,
 }
+
+_OF_CLUSTER: Final = {*_RESOURCES.values(), Bottleneck.REFUSALS} - {Bottleneck.GENERATOR}
 
 _THROTTLED_SHARE: Final = 0.05
 
@@ -58,7 +61,6 @@ class JudgedState:
     number: int
     measured: CapacityMeasured
     checks: tuple[MeasuredCheck, ...]
-    has_kept_up: bool
     excuse: Limit | None
 
 
@@ -91,7 +93,18 @@ def _judge_peaks(
     limits = complete_limits(thresholds.given_limits if thresholds.at_peak else {}, SLOW_MS)
     by_type = thresholds.by_type if thresholds.at_peak else None
     judged = judge_periods(history, figures, periods.values(), limits, by_type)
-    return dict(zip(periods, judged, strict=True))
+    return {
+        number: _with_elapsed(peak, carried[number - 1].held)
+        for number, peak in zip(periods, judged, strict=True)
+    }
+
+
+def _with_elapsed(peak: JudgedPeriod, held: HeldPeak | None) -> JudgedPeriod:
+    """Mark a peak that was ended early. Its backlog then cleared at a lighter load."""
+    assert held is not None
+    elapsed = compare(Metric.ELAPSED_PERCENT, held.elapsed_percent, MIN_ELAPSED_PERCENT)
+    checks = (elapsed if check.metric is elapsed.metric else check for check in peak.checks)
+    return replace(peak, checks=tuple(checks))
 
 
 def _list_peak_checks(
@@ -126,7 +139,7 @@ def _judge_state(
             found = Bottleneck.TERMINALS
         saturation = replace(saturation, bottleneck=found)
         measured = changed(measured, saturation=saturation, limited_by=found.limit)
-    has_kept_up = peak is not None and not any(e.metric in _OF_THROUGHPUT for e in peak.missed)
+    has_kept_up = peak is not None and _has_kept_up(peak)
     if peak and measured.held:
         p99_ms = peak.latency.get(Metric.P99)
         held = replace(measured.held, served_per_s=round(peak.served_per_s, 1), p99_ms=p99_ms)
@@ -138,23 +151,30 @@ def _judge_state(
     if peak:
         checks += _list_peak_checks(number, peak, thresholds)
     excuse = None if has_kept_up else _find_excuse(measured, evidence)
-    return JudgedState(number, measured, tuple(checks), has_kept_up, excuse)
+    return JudgedState(number, measured, tuple(checks), excuse)
+
+
+def _has_kept_up(peak: JudgedPeriod) -> bool:
+    return not any(check.metric in _OF_THROUGHPUT for check in peak.missed)
 
 
 def _find_excuse(measured: CapacityMeasured, evidence: Evidence) -> Limit | None:
     """Return the part of the test that explains why a peak was not served, if one does."""
     saturation, held = measured.saturation, measured.held
     assert saturation is not None
-    if not saturation.rate or (measured.is_size_given and saturation.is_conclusive):
+    # Delay slows a cluster down, but does not stop it.
+    if held is None or not held.served_per_s:
         return None
-    latency_s = saturation.in_flight / saturation.rate
-    # If the saturation's latency was not the machine's doing, the peak would have it too.
-    is_usual = saturation.bottleneck not in (None, Bottleneck.MACHINE, Bottleneck.GENERATOR)
-    lacks_terminals = measured.peak * latency_s > _count_terminals(evidence) / 2
-    if is_usual and lacks_terminals and latency_s <= SLOW_MS / 1000:
-        return Limit.TERMINALS
-    if held is None or not held.served_per_s:  # delay slows a cluster down, but does not stop it
+    if measured.is_size_given and saturation.is_conclusive:
         return None
+    if saturation.bottleneck not in (None, Bottleneck.MACHINE, Bottleneck.GENERATOR):
+        # The saturation's latency was not the machine's doing, so the peak has it too.
+        latency_s = saturation.in_flight / saturation.rate
+        lacks_terminals = measured.peak * latency_s > _count_terminals(evidence) / 2
+        if lacks_terminals and latency_s <= SLOW_MS / 1000:
+            return Limit.TERMINALS
+        if saturation.bottleneck in _OF_CLUSTER and saturation.rate < measured.peak:
+            return None
     return find_bottleneck(evidence, held.from_ms, held.to_ms).limit
 
 
@@ -181,25 +201,27 @@ def find_bottleneck(evidence: Evidence, from_ms: float, to_ms: float) -> Bottlen
 
 def judge_without_delay(
     states: Sequence[JudgedState], history: History, figures: Figures, thresholds: Thresholds
-) -> tuple[JudgedState, ...]:
-    """Check again, on a history without delay, the peaks with which the cluster kept up."""
+) -> Iterator[JudgedState]:
+    """Yield the states that held their peak, with its checks on a history without delay."""
     peaks = _judge_peaks([state.measured for state in states], history, figures, thresholds)
-    return tuple(
-        replace(
-            state, checks=tuple(_list_peak_checks(state.number, peaks[state.number], thresholds))
-        )
-        if state.has_kept_up
-        else state
-        for state in states
-    )
+    for number, peak in peaks.items():
+        state = states[number - 1]
+        checks = list(_list_peak_checks(state.number, peak, thresholds))
+        if _has_kept_up(peak):
+            rate = state.measured.peak
+            checks.append(compare(Metric.SUSTAINED_RATE, rate, rate, str(state.number)))
+        yield replace(state, checks=tuple(checks))
 
 
 def list_excuses(states: Sequence[JudgedState]) -> Iterator[WithoutDelay]:
-    """Yield, for each peak that the test itself could not serve, checks without a known bound."""
+    """Yield, for each peak that the test itself could not keep up, rates without a known bound.
+
+    Limits on latency and errors are excused only by measured delay, as in any other run.
+    """
     for state in states:
         if state.excuse:
             unbounded = [replace(e, status=Status.MET, value=math.inf) for e in state.checks]
-            yield WithoutDelay(state.excuse, unbounded)
+            yield WithoutDelay(state.excuse, unbounded, {Metric.SUSTAINED_RATE, *_OF_THROUGHPUT})
 
 
 def with_rulings(

@@ -47,7 +47,7 @@ def estimate(drill: RecordedDrill, measured: Measurements) -> Iterator[WithoutDe
         impact=impact,
         backlog=drill.measure_backlog(run.history, figures),
         limited_types=drill.measure_limited_types(run.history, figures),
-        states=judge_without_delay(measured.states, run.history, figures, drill.thresholds),
+        states=tuple(judge_without_delay(measured.states, run.history, figures, drill.thresholds)),
     )
     yield WithoutDelay(run.source, list_checks(drill.thresholds, best, drill.rules))
 

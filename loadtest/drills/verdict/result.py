@@ -129,7 +129,7 @@ def compute_verdict(
         situations=tuple(each for each in measured.situations if each is not ordinary),
         ordinary=ordinary,
         backlog=measured.backlog,
-        size=estimate_size(summary.carried),
+        size=estimate_size(summary.carried) if summary.is_complete else None,
         losses=measured.losses,
         operations=measured.operations,
         measured_checks=tuple(checks),

@@ -28,7 +28,7 @@ from loadtest.evidence.events import (
     sentence,
 )
 from loadtest.evidence.latency import latency_between
-from loadtest.evidence.metrics import Payment
+from loadtest.evidence.metrics import SLOW_MS, Payment
 from loadtest.evidence.overload import OverloadResult
 from loadtest.evidence.repairs import DowntimeParts
 from loadtest.evidence.situations import Situation
@@ -81,6 +81,11 @@ class RunSummary:
     failed_steps: tuple[str, ...] = ()
     downtime_parts: DowntimeParts | None = None
     needed_repair: bool = False
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every step ran and passed."""
+        return not (self.unplayed or self.failed_steps)
 
     @property
     def reduction(self) -> LoadFitted | None:
@@ -166,6 +171,11 @@ def with_fault_medians(
     """
     if summary.steady_ms is None:
         return summary
+    for measured in summary.carried:
+        if busy := measured.saturation:  # its payments queue on purpose
+            payments = [
+                e for e in payments if not busy.began_ms <= e.due_ms <= busy.to_ms + SLOW_MS
+            ]
     disturbed_ms = min(summary.disturbed[0], stopped_ms)
     from_ms = disturbed_ms + _ON_THE_WAY_MS + after_ms
     to_ms = stopped_ms if summary.healed_ms is None else summary.healed_ms

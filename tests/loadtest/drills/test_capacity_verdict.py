@@ -8,7 +8,7 @@ from msgspec.structs import replace as changed
 from kessai_client.stages import NodeStages
 from loadtest.client.history import CoreWait, GeneratorSample, Header, Result
 from loadtest.drills.definition.drill import check_values
-from loadtest.evidence.events import CapacityMeasured
+from loadtest.evidence.events import CapacityMeasured, CheckFailed, Healed, Injected
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.saturation import Bottleneck, HeldPeak, Saturation
 from loadtest.evidence.usage import Limit
@@ -17,10 +17,11 @@ from loadtest.reports.verdict_text import describe_verdict
 from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.server_size import estimate_size
 from tests.loadtest.invented_runs import NO_FAULT, Sent, judge_drill, list_misses, parse_drill
-from tests.loadtest.timed_history import BUSY, IDLE, SLOW_DISK, SLOW_LINK, sample_at
+from tests.loadtest.timed_history import BUSY, IDLE, SLOW_DISK, SLOW_LINK, STARVED, sample_at
 
 PEAK = 50
 SATURATED = Saturation(
+    began_ms=0,
     from_ms=0,
     to_ms=4000,
     in_flight=40,
@@ -45,7 +46,7 @@ def at_peak(**changes):
 
 
 def falling_behind():
-    return [Sent(due_ms, 20 + (due_ms - 4000) / 3) for due_ms in range(4000, 10_000, 20)]
+    return [Sent(due_ms, 20 + (due_ms - 4000) / 10) for due_ms in range(4000, 10_000, 20)]
 
 
 def state(saturation=SATURATED, peak=PEAK, **changes):
@@ -158,6 +159,10 @@ def test_size_that_the_machine_could_not_give_is_undecided_and_not_too_small():
 def test_peak_beyond_any_core_fails_on_a_full_machine_too():
     verdict = judge(saturating(), state(UNSATURATED, peak=50_000, held=None), machine=BUSY)
     assert list_misses(verdict) == [(Metric.SUSTAINED_RATE, "1")]
+
+
+def test_size_above_one_core_needs_a_faster_processor():
+    verdict = judge(saturating(), state(peak=50_000, held=None))
     assert "faster processor" in describe_verdict(verdict).en
 
 
@@ -211,3 +216,109 @@ def test_chart_has_the_capacity_and_the_peak_on_one_scale(peak):
     chart = chart_capacity([state(peak=peak)])
     assert chart.bars[0].percent / chart.peak_percent == pytest.approx(200 / peak)
     assert max(chart.bars[0].percent, chart.peak_percent) < 100
+
+
+def judge_slow_disk(limit):
+    """The disk limits the leader to 30/s, and the peak is 50/s. Nothing waited for a core."""
+    disk = {"record": {"stages": SLOW_DISK}}
+    behind = [Sent(due, 271 + (due - 4000) / 3, **disk) for due in range(4000, 10_000, 20)]
+    samples = [sample_at(IDLE, at) for at in range(1000, 5000, 1000)]
+    samples += [sample_at(FULL_OF_ITS_OWN, at) for at in range(5000, 13_000, 1000)]
+    extra = [Header("run", 1, 0.0, terminals=600), GeneratorSample(5000, 0, 0.3, 1), *samples]
+    logged = [*NO_FAULT, state(replace(UNSATURATED, rates=(30, 30, 30)))]
+    requests = saturating(wait_ms=271, **disk) + behind
+    verdict = judge_drill(requests, f"at_peak = true\n{limit}", extra=extra, logged=logged)
+    assert verdict.course.carried[0].saturation.bottleneck is Bottleneck.DISK
+    return verdict
+
+
+def test_full_machine_does_not_excuse_a_median_of_10_ms_on_a_disk_that_needs_105():
+    assert judge_slow_disk("max_p50_ms = 10").ruling is Ruling.FAIL
+
+
+def test_few_terminals_do_not_excuse_an_impossible_median_on_an_idle_machine():
+    disk = {"record": {"stages": SLOW_DISK}}
+    behind = [Sent(due, 271 + (due - 4000) / 3, **disk) for due in range(4000, 10_000, 20)]
+    measured = state(replace(UNSATURATED, in_flight=12, rates=(44, 44, 44)))
+    requests = saturating(wait_ms=271, **disk) + behind
+    verdict = judge(requests, measured, "max_p50_ms = 10", terminals=12)
+    assert verdict.ruling is Ruling.FAIL, verdict.reason
+
+
+def test_full_machine_does_not_excuse_a_type_that_was_never_sent():
+    verdict = judge(
+        saturating() + falling_behind(), state(), "by_type.refund.max_p99_ms = 300", FULL_OF_ITS_OWN
+    )
+    assert verdict.ruling is Ruling.FAIL
+
+
+def test_full_machine_does_not_excuse_refusals():
+    half_refused = at_peak()[::2] + at_peak(result=Result.REFUSED)[1::2]
+    verdict = judge(saturating() + half_refused, state(), "max_error_percent = 5", FULL_OF_ITS_OWN)
+    assert verdict.ruling is Ruling.FAIL, verdict.reason
+
+
+def test_full_machine_does_not_excuse_a_leader_that_froze_for_4_s_at_the_peak():
+    frozen = [Sent(due, 10_100 - due) for due in range(6000, 10_000, 20)]
+    verdict = judge(saturating() + at_peak()[:100] + frozen, state(), machine=BUSY)  # no waits
+    assert verdict.ruling is Ruling.FAIL, verdict.reason
+
+
+def test_measured_waits_excuse_a_growing_median_at_the_peak():
+    """Another program takes the machine in the second half of the peak."""
+    requests = [Sent(due, 20 if due < 6900 else 150) for due in range(4000, 10_000, 20)]
+    samples = [sample_at(IDLE, at) for at in range(1000, 7000, 1000)]
+    samples += [sample_at(changed(STARVED, busy_share=0.6), 7000)]
+    samples += [sample_at(STARVED, at) for at in range(8000, 13_000, 1000)]
+    extra = [Header("run", 1, 0.0, terminals=600), GeneratorSample(5000, 0, 0.3, 1), *samples]
+    logged = [*NO_FAULT, state()]
+    verdict = judge_drill(saturating() + requests, "at_peak = true", extra=extra, logged=logged)
+    assert verdict.ruling is not Ruling.FAIL, list_misses(verdict)
+
+
+def test_saturation_is_not_the_baseline_of_p50_ratio():
+    """steady, carries, a fault that makes payments 15 times slower, heal."""
+    busy = [Sent(due, 200) for due in range(0, 2000, 2)]
+    peak = [Sent(due, 10) for due in range(2000, 5000, 20)]
+    fault = [Sent(due, 150) for due in range(5000, 10_000, 20)]
+    measured = state(replace(SATURATED, to_ms=2000), held=HeldPeak(from_ms=2000, to_ms=4900))
+    logged = [
+        *NO_FAULT,
+        measured,
+        Injected(0, "slow-disk", ("a1",), "leader", at_ms=5000),
+        Healed(0, "a1", at_ms=9900),
+    ]
+    limits = "p50_ratio = 2\np50_after_ms = 500\nat_peak = true"
+    verdict = judge_drill(busy + peak + fault, limits, logged=logged)
+    assert (Metric.P50_RATIO, "") in list_misses(verdict), verdict.ruling
+
+
+def test_steady_p50_leaves_out_the_saturation_with_at_peak():
+    busy = [Sent(due, 200) for due in range(0, 3800, 2)]
+    assert judge(busy + at_peak(), state(), "steady_p50_ms = 50").ruling is Ruling.PASS
+
+
+def test_drill_that_broke_off_after_its_first_state_does_not_claim_every_state():
+    broken = CheckFailed("throughput did not reach 50 requests/s", at_ms=10_000)
+    logged = [*NO_FAULT, state(is_size_given=True), broken]
+    verdict = judge_drill(saturating() + at_peak(), "at_peak = true", logged=logged)
+    assert verdict.ruling is Ruling.FAIL
+    assert "in every state" not in describe_verdict(verdict).en
+
+
+def test_peak_that_the_disk_limits_gets_no_advice_to_buy_a_faster_processor():
+    disk = replace(UNSATURATED, rates=(300, 300, 300), bottleneck=Bottleneck.DISK)
+    verdict = judge(saturating(), state(disk, peak=5000, held=None))
+    assert "needs a faster processor" not in describe_verdict(verdict).en
+
+
+def test_peak_beyond_any_core_fails_also_if_the_disk_set_the_lower_bound():
+    disk = replace(UNSATURATED, in_flight=200, rates=(700, 700, 700), bottleneck=Bottleneck.DISK)
+    verdict = judge(saturating(), state(disk, peak=50_000, held=None), terminals=5000)
+    assert verdict.ruling is Ruling.FAIL
+
+
+def test_peak_that_was_ended_early_is_not_sustained_although_its_backlog_cleared():
+    measured = state(held=replace(HELD, elapsed_percent=33))
+    verdict = judge(saturating() + at_peak(), measured)
+    assert list_misses(verdict) == [(Metric.ELAPSED_PERCENT, "1 at the peak")]

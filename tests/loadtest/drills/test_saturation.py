@@ -1,6 +1,7 @@
 """The step `carries` saturates a leader that has a share of a core, and then holds the peak."""
 
 from contextlib import contextmanager
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -9,11 +10,12 @@ from loadtest.drills.control import capacity
 from loadtest.drills.control.load_control import LoadControl
 from loadtest.drills.steps.load import MeasureCapacity
 from loadtest.evidence.events import CapacityMeasured, EventLog
-from loadtest.evidence.saturation import Bottleneck
+from loadtest.evidence.saturation import Bottleneck, Saturation
 from loadtest.load.plan import Progress
 from loadtest.runs.cpu_quota import Quota
 from loadtest.runs.watch import ClusterObserver, DrillFailed
-from tests.loadtest.fake_cluster import FakeCluster
+from loadtest.verdicts.server_size import estimate_size
+from tests.loadtest.fake_cluster import HEALTHY, FakeCluster
 
 RATE_PER_CORE = 4000
 
@@ -50,7 +52,7 @@ class ModelCluster(FakeCluster):
 
     @contextmanager
     def limit_cpu(self, pids, cores):
-        self.cores = cores or 1.0
+        self.cores = min(1.0, cores or 1.0)
         yield
         self.cores = 1.0
 
@@ -119,13 +121,13 @@ def test_capacity_is_the_acquirers_if_it_decides_only_some_of_the_requests(monke
 
 
 def test_peak_that_builds_a_backlog_ends_early_and_the_backlog_is_waited_out(monkeypatch):
-    cluster = ModelCluster(monkeypatch, 750)
-    assert cluster.measure(0.1).held
-    assert len(cluster.peak_seconds) < 5
+    cluster = ModelCluster(monkeypatch, 7500)
+    assert cluster.measure().held.elapsed_percent < 100
+    assert len(cluster.peak_seconds) < 6
     assert cluster.backlog == 0
 
 
-@pytest.mark.parametrize(("peak", "node_cpu"), [(9000, None), (9000, 16), (900, 0.1)])
+@pytest.mark.parametrize(("peak", "node_cpu"), [(9000, None), (20_000, 16), (401, 0.1)])
 def test_peak_far_beyond_the_servers_is_not_offered(monkeypatch, peak, node_cpu):
     cluster = ModelCluster(monkeypatch, peak)
     assert cluster.measure(node_cpu).held is None
@@ -149,3 +151,29 @@ def test_default_share_fits_the_machine_and_its_quota(monkeypatch, tmp_path, cor
     quotas = {Quota(tmp_path, quota)} if quota else set()
     monkeypatch.setattr(capacity, "find_quotas", lambda pid: quotas)
     assert capacity.choose_node_cpu() == share
+
+
+def test_size_is_not_taken_from_a_node_that_lost_the_leadership(monkeypatch):
+    cluster = ModelCluster(monkeypatch, 600)
+    keep_busy = cluster.keep_busy
+
+    def hand_over(terminals):
+        cluster.leader_statuses = [replace(HEALTHY, node="a2", epoch=8)]
+        keep_busy(terminals)
+
+    cluster.keep_busy = hand_over
+    assert estimate_size([cluster.measure()]) is None
+
+
+def test_peak_is_offered_far_above_a_leader_that_a_busy_machine_left_unsaturated():
+    times = {"began_ms": 0, "from_ms": 0, "to_ms": 6000, "in_flight": 200}
+    starved = Saturation(**times, rates=(400,), node_cpu=0.5, leader_cores=0.4)
+    assert capacity.is_within_reach(1100, starved, 0.5)
+
+
+def test_tiny_peak_is_raised_so_that_some_requests_are_due(monkeypatch):
+    cluster = ModelCluster(monkeypatch, 0.3)
+    offered = []
+    cluster.change_rate = lambda times: offered.append(0.3 * times)
+    cluster.measure()
+    assert pytest.approx(5) in offered

@@ -7,15 +7,19 @@ import pytest
 from msgspec.structs import replace
 
 from kessai_client.stages import NodeStages
-from loadtest.client.history import CoreWait
+from loadtest.client.history import CoreWait, GeneratorSample
 from loadtest.evidence.delay import MeasuredDelay
+from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit, Usage
 from loadtest.runs.core_waits import ThreadTime, estimate_in_path_ms, estimate_in_silence_ms
 from loadtest.verdicts.text import describe_source
-from tests.loadtest.timed_history import HEALTHY, IDLE, sampled, timed_history
+from tests.loadtest.invented_runs import Sent, judge_drill
+from tests.loadtest.timed_history import HEALTHY, IDLE, sample_at, sampled, timed_history
 
 CROWDED = replace(IDLE, busy_share=0.95, waits=(CoreWait(0, 1000, 400, 2000, 600, 40),))
 """A machine that a high rate fills by itself."""
+
+QUICK = NodeStages("a1", 0.5, 1, 0.1, 0.8, 0)
 
 
 def test_waits_side_by_side_do_not_add_up():
@@ -121,3 +125,50 @@ def test_silence_is_excused_by_few_waits_unless_its_evidence_is_older(wait, excu
 def test_advice_to_stop_other_programs_needs_some_that_worked(others_share, is_advised):
     usage = dataclasses.replace(Usage(0.3, 5, 2, 0.95, 0, 0.9, {}), others_share=others_share)
     assert ("other programs" in describe_source(Limit.MACHINE, usage)) is is_advised
+
+
+def in_one_second(due_ms):
+    return 2700 <= due_ms < 4000
+
+
+@pytest.mark.parametrize(
+    "history",
+    [
+        timed_history(
+            change=lambda due: due >= 1990 and {"network_ms": 240 if in_one_second(due) else 200},
+            seconds=12,
+        ),
+        timed_history(
+            lambda due: (
+                HEALTHY
+                if due < 1990
+                else NodeStages("a1", 100 + 40 * in_one_second(due), 100, 1, 98, 2)
+            ),
+            seconds=12,
+        ),
+    ],
+    ids=["link", "disk"],
+)
+def test_one_second_of_jitter_does_not_turn_a_timer_into_a_backlog_for_good(history):
+    took_ms, undelayed_ms = shorten(history)
+    assert undelayed_ms > 0.9 * took_ms
+
+
+def judge_outage(outage_ms):
+    """Return the verdict on a pause by a timer, with a limit of 0.7 times its length."""
+    requests = [
+        Sent(
+            due,
+            3 + (5000 + outage_ms - due if 5000 <= due < 5000 + outage_ms else 0),
+            record={"stages": QUICK},
+        )
+        for due in range(0, 10_000, 5)
+    ]
+    samples = [sample_at(CROWDED, at) for at in range(1000, 13_000, 1000)]
+    extra = [GeneratorSample(5000, 0, 0.3, 1), *samples]
+    return judge_drill(requests, f"max_downtime_ms = {0.7 * outage_ms}", extra=extra)
+
+
+def test_timer_under_250_ms_is_not_excused_either():
+    assert judge_outage(400).ruling is Ruling.FAIL
+    assert judge_outage(200).ruling is Ruling.FAIL

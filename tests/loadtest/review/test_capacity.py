@@ -35,6 +35,7 @@ def evidence(tmp_path_factory):
 
 def with_saturation(evidence, rates=(990, 1070, 1100), leader_cores=0.3, bottleneck=None):
     saturation = Saturation(
+        began_ms=0,
         from_ms=0,
         to_ms=9000,
         in_flight=200,
