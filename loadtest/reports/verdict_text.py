@@ -8,6 +8,7 @@ from operator import attrgetter
 
 from deploy.bilingual import BilingualText, same
 from loadtest.checkers import Harm, Verdict
+from loadtest.drills.verdict.capacity import is_of_state
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.operations import State
 from loadtest.evidence.payments import SLOW_MS
@@ -16,12 +17,14 @@ from loadtest.evidence.situations import Situation
 from loadtest.reports.capacity_text import describe_capacity
 from loadtest.reports.conclusion import conclude, describe_error, describe_harms, describe_service
 from loadtest.reports.words import filled, join_words, paragraph
+from loadtest.verdicts.checks import Status
 from loadtest.verdicts.claims import count_judged
 from loadtest.verdicts.customer_text import describe_affected
 from loadtest.verdicts.earlier_text import describe_declines
 from loadtest.verdicts.loss_text import describe_loss, point_to_causes
 from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.situation_text import LESSONS
+from loadtest.verdicts.text import word_source
 from loadtest.verdicts.words import phrase
 from loadtest.verdicts.wrong_payments import Example
 
@@ -32,6 +35,8 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
     `is_sampled` is false for old evidence, which has no samples of the load generator.
     """
     remarks = list(_list_remarks(verdict))
+    if capacity := _describe_peaks_alone(verdict):
+        return paragraph([capacity, *remarks])
     if verdict.ruling is Ruling.FAIL:
         sentences = [conclude([*_list_failures(verdict), *remarks], verdict.errors)]
     elif verdict.ruling is Ruling.INCONCLUSIVE:
@@ -45,6 +50,26 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
     if is_measured and verdict.ruling is not Ruling.PASS:
         sentences.append(describe_capacity(states, verdict.size))
     return paragraph([*sentences, *_describe_backlog(verdict)])
+
+
+def _describe_peaks_alone(verdict: DrillVerdict) -> BilingualText | None:
+    """Conclude a capacity test in which nothing but its peaks was missed.
+
+    The rows above the conclusion have each missed condition of each state, so it names them once.
+    """
+    states = verdict.course.carried
+    missed = [check for check in verdict.measured_checks if check.status is not Status.MET]
+    if not (missed and states and states[0].saturation and all(map(is_of_state, missed))):
+        return None
+    capacity = describe_capacity(states, verdict.size)
+    if verdict.ruling is Ruling.FAIL:
+        failed = (check.metric for check in missed if check.status is Status.MISSED)
+        labels = [metric.label for metric in dict.fromkeys(failed)]
+        return paragraph([filled("peak_conditions_missed", join_words(labels)), capacity])
+    if verdict.limited_by is None:
+        return None
+    source = word_source(verdict.limited_by, verdict.usage)
+    return paragraph([filled("peak_excused", states[0].peak, source), capacity])
 
 
 def _describe_backlog(verdict: DrillVerdict) -> Iterator[BilingualText]:

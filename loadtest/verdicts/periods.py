@@ -134,7 +134,7 @@ def judge_periods(
         offered = counts.sent if period.offered_per_s is None else period.offered_per_s * ran_s
         checks = [
             _check_elapsed(period, until_ms),
-            _check_served(len(counts.latencies_ms), offered),
+            check_served(len(counts.latencies_ms), offered),
             _check_growth(counts.latencies_ms, ran_s),
         ]
         for metric in Metric:
@@ -250,7 +250,8 @@ def _check_elapsed(period: LoadPeriod, until_ms: float) -> MeasuredCheck:
     return compare(Metric.ELAPSED_PERCENT, percent, MIN_ELAPSED_PERCENT)
 
 
-def _check_served(served: int, offered: float) -> MeasuredCheck:
+def check_served(served: int, offered: float) -> MeasuredCheck:
+    """Check that enough of the requests that were `offered`, on average, were served."""
     if not offered:
         reason = phrase("none_sent")
         return compare(Metric.SERVED_SHARE, None, 1.0, detail=reason.en, reading=reason)

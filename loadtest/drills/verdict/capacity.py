@@ -18,7 +18,7 @@ from loadtest.evidence.events import CapacityMeasured
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.payments import SLOW_MS
-from loadtest.evidence.saturation import Bottleneck, HeldPeak
+from loadtest.evidence.saturation import Bottleneck
 from loadtest.evidence.usage import FULL_SHARE, Limit
 from loadtest.verdicts.checks import MeasuredCheck, Status, compare
 from loadtest.verdicts.decide import WithoutDelay, rule
@@ -27,6 +27,7 @@ from loadtest.verdicts.periods import (
     MIN_ELAPSED_PERCENT,
     JudgedPeriod,
     LoadPeriod,
+    check_served,
     check_types_across,
     complete_limits,
     judge_periods,
@@ -42,6 +43,8 @@ _RESOURCES: Final = {
 }
 
 _OF_CLUSTER: Final = {*_RESOURCES.values(), Bottleneck.REFUSALS} - {Bottleneck.GENERATOR}
+
+_AT_PEAK: Final = " at the peak"  # evidence seals it in the subjects of checks
 
 _THROTTLED_SHARE: Final = 0.05
 
@@ -94,17 +97,23 @@ def _judge_peaks(
     by_type = thresholds.by_type if thresholds.at_peak else None
     judged = judge_periods(history, figures, periods.values(), limits, by_type)
     return {
-        number: _with_elapsed(peak, carried[number - 1].held)
+        number: _count_only_while_held(peak, carried[number - 1])
         for number, peak in zip(periods, judged, strict=True)
     }
 
 
-def _with_elapsed(peak: JudgedPeriod, held: HeldPeak | None) -> JudgedPeriod:
-    """Mark a peak that was ended early. Its backlog then cleared at a lighter load."""
+def _count_only_while_held(peak: JudgedPeriod, measured: CapacityMeasured) -> JudgedPeriod:
+    """Judge a peak by the responses during it, and by whether it was held to its end.
+
+    Afterwards the load is lighter and the nodes have no limit, so any backlog clears at once.
+    """
+    held = measured.held
     assert held is not None
+    held_s = (held.to_ms - held.from_ms) / 1000
     elapsed = compare(Metric.ELAPSED_PERCENT, held.elapsed_percent, MIN_ELAPSED_PERCENT)
-    checks = (elapsed if check.metric is elapsed.metric else check for check in peak.checks)
-    return replace(peak, checks=tuple(checks))
+    served = check_served(round(peak.served_per_s * held_s), measured.peak * held_s)
+    own = {check.key: check for check in (elapsed, served)}
+    return replace(peak, checks=tuple(own.get(check.key, check) for check in peak.checks))
 
 
 def _list_peak_checks(
@@ -121,7 +130,12 @@ def _list_peak_checks(
 
 def name_peak(number: int) -> str:
     """Return the subject of the checks on a step's peak. Those on a type add it in brackets."""
-    return f"{number} at the peak"
+    return f"{number}{_AT_PEAK}"
+
+
+def is_of_state(check: MeasuredCheck) -> bool:
+    """Whether a drill's check is about a state's capacity or its peak."""
+    return check.metric is Metric.SUSTAINED_RATE or _AT_PEAK in check.subject
 
 
 def _judge_state(

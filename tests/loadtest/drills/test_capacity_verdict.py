@@ -322,3 +322,15 @@ def test_peak_that_was_ended_early_is_not_sustained_although_its_backlog_cleared
     measured = state(held=replace(HELD, elapsed_percent=33))
     verdict = judge(saturating() + at_peak(), measured)
     assert list_misses(verdict) == [(Metric.ELAPSED_PERCENT, "1 at the peak")]
+
+
+def test_peak_whose_requests_were_served_only_after_it_is_not_sustained_at_any_latency_limit():
+    verdict = judge(saturating() + at_peak(wait_ms=4000), state(), "max_p99_ms = 9000")
+    assert list_misses(verdict) == [(Metric.SERVED_SHARE, "1 at the peak")]
+
+
+@pytest.mark.parametrize("machine", [IDLE, FULL_OF_ITS_OWN])
+def test_conclusion_names_a_missed_peak_once_for_all_its_conditions(machine):
+    conclusion = describe_verdict(judge(saturating() + falling_behind(), state(), "", machine)).en
+    assert "threshold" not in conclusion
+    assert "cores of this processor" in conclusion
