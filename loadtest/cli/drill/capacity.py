@@ -84,7 +84,7 @@ def capacity(
     """Find the size of server that a peak needs, also without a node or a site.
 
     Gives every node of a temporary cluster the same share of a core, and saturates the leader.
-    Then holds the peak, to which the limits on latency and errors apply. Takes about two minutes,
+    Then holds the peak, to which the limits on latency and errors apply. Takes about three minutes,
     and writes a report. Exit status as for `kessai drill run`; 1 means that the capacity is too low
     for the peak, or that a limit was missed.
     """

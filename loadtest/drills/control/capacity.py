@@ -47,7 +47,9 @@ _MAX_LATENCY_S: Final = 0.6
 _MIN_GROWTH: Final = 1.15
 _MAX_WARM_UP_S: Final = 8
 _WINDOWS: Final = 3
-_WINDOW_S: Final = 2
+_WINDOW_S: Final = 4
+"""A leader's rate wanders by a tenth over a few seconds, so a shorter window repeats poorly."""
+
 _PEAK_S: Final = 6
 _MIN_PEAK: Final = 5.0  # requests/s; at a lower rate, none might be due
 
