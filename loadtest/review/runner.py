@@ -35,7 +35,7 @@ _BUSY_RUNS_TO_WARN: Final = 2
 # First estimates of the time left.
 _CLUSTER_S: Final = 20.0
 _FAULT_S: Final = 10.0
-_MEASURING_S: Final = {CAPACITY.name: 25.0, STEADY.name: 75.0}
+_MEASURING_S: Final = {CAPACITY.name: 35.0, STEADY.name: 75.0}
 _ABORTED: Final = f"-- {sentence(Stopped(''))}"
 _ROOT: Final = STATE / "runs" / "review"
 
