@@ -22,7 +22,7 @@ from loadtest.drills.faults import Fault
 from loadtest.drills.faults.process import Kill, Pause
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.base import Step
-from loadtest.drills.steps.load import Hold, Rate, RollOver, Steady
+from loadtest.drills.steps.load import Hold, MeasureCapacity, Rate, RollOver, Steady
 from loadtest.drills.steps.repair import Heal, Operators
 from loadtest.drills.steps.replication import AwaitInSync
 from loadtest.drills.steps.service import Services
@@ -195,3 +195,18 @@ def test_faults_are_confirmed_on_a_real_cluster_only_if_they_have_an_effect(tmp_
     observed = json.loads(done.stdout)["runs"][0]["course"]["observed"]
     assert [each["took_effect"] for each in observed] == [True] * len(FAULTS) + [False] * 2
     assert done.returncode == 2
+
+
+@pytest.mark.soak(ci=True)
+def test_capacity_of_real_nodes_stays_within_their_share_and_passes_verification(tmp_path):
+    steps = Steady(1.0), MeasureCapacity("healthy"), Steady(0.0)
+    result = run_short_drill(tmp_path, topology(), lambda message: None, *steps, at_peak=True)
+    (measured,) = result.verdict.course.carried
+    saturation = measured.saturation
+    assert result.verdict.ruling is not Ruling.FAIL, result.verdict.measured_checks
+    assert saturation.rate > 0
+    assert 0 < saturation.leader_cores < 1.1 * saturation.node_cpu
+    assert saturation.is_conclusive or saturation.bottleneck
+    assert measured.held.served_per_s > 0
+    assert result.verdict.size.memory_mib > 0
+    assert verify(result.folder).holds
