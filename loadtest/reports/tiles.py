@@ -50,8 +50,9 @@ def list_tiles(report: DrillReport) -> Iterator[Tile]:
     else:  # evidence before format 6
         is_open = is_judged and bool(outcome.unknown)
         yield Tile(as_heading(Metric.UNKNOWN.label), count(outcome.unknown), "0", is_open)
-    if outcome.p99_ms is not None and (has_faults or not report.situations):
-        # `retries` delays payments itself.
+    # `retries` and a capacity test delay payments themselves.
+    is_delaying = report.capacities or (report.situations and not has_faults)
+    if outcome.p99_ms is not None and not is_delaying:
         yield _metric_tile(Metric.P99, outcome.p99_ms or None, report.measured_checks)
     if outcome.services is not None:
         is_reduced = is_judged and outcome.services != len(OFFERED)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 
 from loadtest.checkers import Harm, Verdict, combine_verdicts, count_harm
@@ -28,7 +28,7 @@ from loadtest.evidence.events import OPERATION, CapacityMeasured, Observed, sent
 from loadtest.evidence.overload import OverloadResult
 from loadtest.verdicts.checks import Status
 from loadtest.verdicts.formats import Rules
-from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.metrics import LATENCIES, Metric
 from loadtest.verdicts.text import (
     HARM_LABELS,
     count_other_harms,
@@ -69,7 +69,7 @@ def list_rows(
         yield from operation_rows(rows, measured)
         yield from unanswered_rows(rows, figures)
         yield from ledger_rows(summary.settled, summary.rebuilds)
-        yield from _capacity_rows(rows, summary)
+        yield from _capacity_rows(rows, thresholds, summary)
         yield from _overload_rows(rows, summary.overloads)
         yield Row("answered", "応答件数", describe_responses(figures))
         if rules.needs_payments:
@@ -165,7 +165,7 @@ def _overload_rows(rows: RowMaker, overloads: Sequence[OverloadResult]) -> Itera
         yield rows.make(Metric.RECOVERY, value, subject=subject)
 
 
-def _capacity_rows(rows: RowMaker, summary: RunSummary) -> Iterator[Row]:
+def _capacity_rows(rows: RowMaker, thresholds: Thresholds, summary: RunSummary) -> Iterator[Row]:
     """Yield the rows for the request rate used and each maximum throughput measured."""
     if summary.fit:
         yield Row("load", "負荷", sentence(summary.fit).removeprefix("load: "))
@@ -177,10 +177,12 @@ def _capacity_rows(rows: RowMaker, summary: RunSummary) -> Iterator[Row]:
         elif each.lower_bound:
             value = f"at least {value}; {describe_bound(each)}"
         yield rows.make(Metric.SUSTAINED_RATE, value, subject=str(number), names=names)
-        yield from _peak_rows(rows, number, each)
+        yield from _peak_rows(rows, number, each, thresholds.given_limits)
 
 
-def _peak_rows(rows: RowMaker, number: int, measured: CapacityMeasured) -> Iterator[Row]:
+def _peak_rows(
+    rows: RowMaker, number: int, measured: CapacityMeasured, given: Container[Metric]
+) -> Iterator[Row]:
     """Yield a row for each check of the peak that a state held."""
     for check in rows.checks.values():
         if check.subject.startswith(name_peak(number)):
@@ -192,7 +194,8 @@ def _peak_rows(rows: RowMaker, number: int, measured: CapacityMeasured) -> Itera
             )
             value, limit = format_checked_value(check).en, format_limit(check) or "0"
             row = rows.make(check.metric, value, limit, check.subject, names)
-            yield replace(row, is_main=check.status is not Status.MET)
+            is_given = bool(kind) or (check.metric in LATENCIES and check.metric in given)
+            yield replace(row, is_main=is_given or check.status is not Status.MET)
 
 
 def _halts_row(rows: RowMaker, halts: Halts) -> Row:

@@ -114,6 +114,7 @@ def test_saturation_that_served_nothing_fails_on_a_full_machine_and_has_no_size(
 def test_limit_applies_to_the_peak_and_not_to_the_saturation(limit, missed):
     verdict = judge(saturating() + at_peak(), state(), limit)
     assert [metric for metric, _ in list_misses(verdict)] == ([missed] if missed else [])
+    assert any(row.is_main and "at the peak" in row.what for row in verdict.rows)
     if missed:
         assert "at the peak" in describe_verdict(verdict).en
         assert capacity_table(verdict.course.carried)[1][-1].en == "limit missed"
