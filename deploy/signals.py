@@ -5,9 +5,15 @@ from __future__ import annotations
 import os
 import select
 import signal
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
+from typing import Final, NoReturn
+
+from coordinator.runtime.interrupts import repeat_if_lost
+
+_POLL_S: Final = 0.2
 
 
 @contextmanager
@@ -34,10 +40,20 @@ def interrupt_on_signals() -> Iterator[None]:
         handlers[signal.SIGHUP] = hang_up
     before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
     try:
-        yield
+        with repeat_if_lost(signal.SIGINT, KeyboardInterrupt):
+            yield
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+
+
+def wait_for_interrupt() -> NoReturn:
+    """Sleep until a signal's handler raises. Main thread only.
+
+    One endless wait would miss a signal that arrives just before it, or that another thread takes.
+    """
+    while True:
+        time.sleep(_POLL_S)
 
 
 def outlive_terminal() -> None:

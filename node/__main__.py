@@ -18,7 +18,6 @@ os.environ["GRPC_EXPERIMENTS"] = (
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 import argparse
-import signal
 import sys
 from functools import partial
 from pathlib import Path
@@ -28,6 +27,7 @@ import uvloop
 from coordinator.etcd.credentials import EtcdCredentials
 from coordinator.runtime.garbage import tune_garbage_collector
 from coordinator.runtime.installation import install_advice
+from coordinator.runtime.interrupts import exit_on_sigterm
 from coordinator.runtime.open_files import raise_file_limit
 from coordinator.runtime.settings import SettingsError
 from coordinator.runtime.structured_log import print_error
@@ -47,6 +47,7 @@ SWITCH_INTERVAL_S = 0.0005
 """How long a thread may hold the interpreter: the store must not wait 5 ms for the event loop."""
 
 
+@exit_on_sigterm()
 def main() -> int:
     """Run a node; return 0 after a clean stop, 2 if startup was refused, or 1 on failure."""
     parser = argparse.ArgumentParser(prog="python -m node", description=__doc__)
@@ -57,8 +58,6 @@ def main() -> int:
         help="move the existing data aside and start as a new, empty replica",
     )
     arguments = parser.parse_args()
-    # Until the node runs and takes it: without a handler it never ends process 1 of a container.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     watch_fault_files()
     try:
         settings = load(arguments.settings)

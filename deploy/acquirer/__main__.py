@@ -11,6 +11,7 @@ from pathlib import Path
 
 import uvloop
 
+from coordinator.runtime.interrupts import exit_on_sigterm
 from coordinator.runtime.settings import SettingsError
 from coordinator.runtime.structured_log import StructuredLog, print_error
 from deploy.acquirer.settings import Settings, load
@@ -18,12 +19,12 @@ from deploy.acquirer.storage import BooksError
 from node.acquirers.connection import require_codec
 
 
+@exit_on_sigterm()
 def main() -> int:
     """Return 0 after a clean stop, 2 for unusable settings, or 1 for unusable books."""
     parser = argparse.ArgumentParser(prog="python -m deploy.acquirer", description=__doc__)
     parser.add_argument("--settings", type=Path, required=True, help="a JSON settings file")
     arguments = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # until the event loop takes it
     try:
         settings = load(arguments.settings)
         require_codec()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -16,6 +15,7 @@ from deploy.cli.params import Parsed
 from deploy.inputs import files, schema
 from deploy.monitoring import config
 from deploy.monitoring.exporter import DEFAULT_ADDRESS, serve
+from deploy.signals import wait_for_interrupt
 from deploy.topology import Topology
 from deploy.topology.values import Address
 
@@ -46,7 +46,7 @@ def exporter(topology: Topology, listen: str, as_json: bool) -> None:
     with cli_errors(), suppress(KeyboardInterrupt), serve(topology, listen):
         url = f"http://{listen}/metrics"
         print_result(as_json, {"url": url}, f"serving the alarms of {topology.cluster} at {url}")
-        threading.Event().wait()
+        wait_for_interrupt()
 
 
 @click.command()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import threading
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from functools import partial
@@ -33,6 +32,7 @@ from deploy.merchants.notices.outbox import Broadcast, Outbox, State, open_outbo
 from deploy.merchants.notices.signing import merchant_secret
 from deploy.merchants.status.app import serving
 from deploy.merchants.status.monitor import Monitor
+from deploy.signals import wait_for_interrupt
 from deploy.topology import Topology
 
 _TIME: Final = "%Y-%m-%d %H:%M:%S JST"
@@ -165,7 +165,7 @@ def status_page(
     monitor = Monitor(partial(current_topology, topology), folder, _log)
     with cli_errors(), serving(monitor, listen, certificate) as url, suppress(KeyboardInterrupt):
         click.echo(f"Status page of cluster {topology.cluster}: {url} (Ctrl-C stops it)")
-        threading.Event().wait()
+        wait_for_interrupt()
 
 
 def _outbox_folder(topology: Topology | None, state: Path | None) -> Path:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import threading
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -21,6 +20,7 @@ from deploy.cli.options import cli_errors, topology_or_default
 from deploy.merchants.fields import parse_merchant_id
 from deploy.sales import certificates
 from deploy.sales.server import serving
+from deploy.signals import wait_for_interrupt
 from deploy.topology import Topology
 
 
@@ -53,7 +53,7 @@ def serve(topology: Topology, listen: str, certificate: Path | None) -> None:
         suppress(KeyboardInterrupt),
     ):
         click.echo(f"Sales site: {url} (Ctrl-C stops it)")
-        threading.Event().wait()
+        wait_for_interrupt()
 
 
 @sales.command()
