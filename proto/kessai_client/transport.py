@@ -23,6 +23,7 @@ from kessai_client.base_pool import monotonic_ms as monotonic_ms
 from kessai_client.call import RecordedCall
 from kessai_client.endpoints import HedgeBudget
 from kessai_client.hedging import HedgedAttempt
+from kessai_client.interrupts import call_off_main_thread
 from kessai_client.request import Call
 from kessai_client.retry import AttemptFailed, GiveUp, Send
 from kessai_client.stages import parse_stages
@@ -30,6 +31,7 @@ from kessai_client.wire import AttemptResult
 from kessai_wire import settlement_pb2 as pb
 
 _CLOSED: Final = AttemptResult(GiveUp(), code="CANCELLED", detail="the client was closed")
+_INTERRUPTED: Final = AttemptResult(GiveUp(), code="CANCELLED", detail="the call was interrupted")
 _DISCARDED: Final = AttemptResult(AttemptFailed(), code="CANCELLED", detail="channel replaced")
 
 # In some older releases, a blocking channel does I/O only while one of its calls is waiting.
@@ -59,7 +61,10 @@ class ChannelPool(BasePool):
     def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Send a request to one node, and to others too if the reply is late; return the result."""
         used_server_name = send.address in self._by_server_name
-        result = self._send(call, send, within_ms)
+        finished: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        result = call_off_main_thread(
+            partial(self._send, call, send, within_ms, finished), cancel=partial(finished.put, None)
+        )
         if result.is_name_mismatch:
             self._switch_tls_name(send.address, used_server_name)
         return result
@@ -104,13 +109,18 @@ class ChannelPool(BasePool):
             waiting.cancel()
         return super()._discard(address)
 
-    def _send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
-        """Make one attempt, hedged if hedging applies, and return its result."""
+    def _send(
+        self, call: RecordedCall, send: Send, within_ms: float, finished: queue.SimpleQueue[Any]
+    ) -> AttemptResult:
+        """Make one attempt, hedged if hedging applies, and return its result.
+
+        `finished` gets each RPC that has ended, and None if the caller was interrupted.
+        """
         hedged = _begin_attempt(call, send, dialled=self._channels)
         until_ms = monotonic_ms() + within_ms
         try:
             if hedged.due_ms < math.inf or not self._is_connected(hedged.first.address):
-                return self._send_hedged(call, hedged, until_ms)
+                return self._send_hedged(call, hedged, until_ms, finished)
             method = "with_call" if self._metadata else "__call__"
             start = partial(self._start, call.request, hedged.first, until_ms, method)
             return self._receive(hedged.first.address, start)
@@ -124,10 +134,13 @@ class ChannelPool(BasePool):
         return self._state(address) is grpc.ChannelConnectivity.READY
 
     def _send_hedged(
-        self, call: RecordedCall, hedged: HedgedAttempt, until_ms: float
+        self,
+        call: RecordedCall,
+        hedged: HedgedAttempt,
+        until_ms: float,
+        finished: queue.SimpleQueue[Any],
     ) -> AttemptResult:
         """Send an attempt and its hedges until one decides the result, then cancel the rest."""
-        finished: queue.SimpleQueue[Any] = queue.SimpleQueue()
         in_flight: dict[Any, Send] = {}
         send: Send | None = hedged.first
         try:
@@ -149,6 +162,8 @@ class ChannelPool(BasePool):
                     if call.now_ms() >= hedged.due_ms:
                         send = hedged.next_hedge(call.now_ms())
                     continue
+                if rpc is None:
+                    return _INTERRUPTED
                 attempt = self._receive(in_flight[rpc].address, partial(self._await_future, rpc))
                 result = hedged.on_result(in_flight.pop(rpc), attempt, call.now_ms())
                 if result is not None:

@@ -1,0 +1,85 @@
+"""Keeps Ctrl-C out of gRPC, whose blocking API does not survive an exception at any moment.
+
+For example, gRPC first starts a call and then begins to collect its events. If an interrupt comes
+between these steps, nobody collects them: no later call on that channel ends, and neither does
+`close`. Python runs signal handlers only in the main thread, so that thread leaves gRPC to another.
+
+Deferring the signals instead would replace the application's handlers, and those that gevent
+installs from C cannot be put back.
+"""
+
+from __future__ import annotations
+
+import _thread
+import contextvars
+import os
+import queue
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, TypeVar
+
+T = TypeVar("T")
+_Outcome = tuple[Any, BaseException | None]
+_Job = tuple[Callable[[], Any], "queue.SimpleQueue[_Outcome]"]
+
+_POLL_S: Final = 0.1
+"""A wait does not end for a signal that arrives just before it, or that another thread takes."""
+
+_IDLE_WORKERS: Final[list[_Worker]] = []
+"""A new thread would slow every call. There is one worker, unless calls were interrupted."""
+
+os.register_at_fork(after_in_child=_IDLE_WORKERS.clear)
+
+
+def call_off_main_thread(work: Callable[[], T], cancel: Callable[[], None]) -> T:
+    """Call `work` where no signal handler runs, and return its result or raise its exception.
+
+    If a handler raises meanwhile, call `cancel` and pass that exception on without waiting.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        return work()
+    worker = _IDLE_WORKERS.pop() if _IDLE_WORKERS else _Worker()
+    outcome: queue.SimpleQueue[_Outcome] = queue.SimpleQueue()
+    try:
+        worker.jobs.put((partial(contextvars.copy_context().run, work), outcome))  # for tracing
+        result, problem = _await_outcome(outcome)
+    except BaseException:
+        cancel()
+        raise
+    if problem is not None:
+        raise problem
+    returned: T = result
+    return returned
+
+
+def _await_outcome(outcome: queue.SimpleQueue[_Outcome]) -> _Outcome:
+    while True:
+        try:
+            return outcome.get(timeout=_POLL_S)
+        except queue.Empty:
+            continue
+
+
+class _Worker:
+    """A daemon thread that runs the main thread's jobs.
+
+    It uses no `Thread` or `Future`, because an interrupt can leave their conditions locked too.
+    """
+
+    def __init__(self) -> None:
+        self.jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
+        _thread.start_new_thread(self._serve, ())
+
+    def _serve(self) -> None:
+        while True:
+            self._run(*self.jobs.get())  # a variable here would keep the job's channels open
+
+    def _run(self, work: Callable[[], Any], outcome: queue.SimpleQueue[_Outcome]) -> None:
+        result, problem = None, None
+        try:
+            result = work()
+        except BaseException as raised:
+            problem = raised
+        _IDLE_WORKERS.append(self)  # first, so that the caller's next call finds it
+        outcome.put((result, problem))
