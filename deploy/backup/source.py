@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import grpc
 import msgspec
 
+from coordinator.runtime.blocking_channel import BlockingChannel
 from deploy.backup import BackupError
 from deploy.backup.layout import Head
 from deploy.backup.repository import decode_entries
@@ -96,9 +97,7 @@ class ClusterSource:
         self._endpoints = endpoints
         self._on_damage = on_damage
         self._channels = {
-            name: grpc.secure_channel(each.address, each.tls.channel(), _OPTIONS)
-            if each.tls
-            else grpc.insecure_channel(each.address, _OPTIONS)
+            name: BlockingChannel(each.address, each.tls.channel() if each.tls else None, _OPTIONS)
             for name, each in endpoints.items()
         }
         self._stubs = {name: ControlStub(channel) for name, channel in self._channels.items()}

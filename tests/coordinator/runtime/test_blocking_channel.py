@@ -1,8 +1,8 @@
-"""An interrupt at the start of a call leaves the clients of nodes and of etcd usable."""
+"""An interrupt at the start of a call leaves a backup and the clients of nodes and etcd usable."""
 
 import signal
 import socket
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import grpc._channel
 import pytest
@@ -10,6 +10,7 @@ import pytest
 from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import Unavailable
 from coordinator.runtime.interrupts import interrupts_held
+from deploy.backup.source import ClusterSource, NodeError
 from deploy.clusters.node_client import Control, ControlError
 from deploy.signals import interrupt_on_signals
 from deploy.topology import Endpoint
@@ -68,6 +69,15 @@ def test_etcd_client_ends_its_call(address, monkeypatch):
         admin.enable_auth()
     with pytest.raises(Unavailable):
         admin.enable_auth()
+
+
+def test_backup_source_still_calls_and_closes(address, monkeypatch):
+    with closing(ClusterSource({"a1": Endpoint(address)})) as source:
+        interrupt_next_call(monkeypatch, signal.SIGINT)
+        with pytest.raises(KeyboardInterrupt):
+            source.discover()
+        with pytest.raises(NodeError, match="no node responded"):
+            source.discover()
 
 
 def test_holding_restores_the_handlers():
