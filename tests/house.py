@@ -58,6 +58,14 @@ IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
     "gevent": ("loadtest",),
     "click": ("kessai", "deploy.cli", "loadtest"),
 }
+# These ask DNS for their own name as they start. `WsgiServer` and `ThreadingTCPServer` do not.
+SERVERS_THAT_ASK_DNS: Final = (
+    "http.server.HTTPServer",
+    "http.server.ThreadingHTTPServer",
+    "prometheus_client.start_http_server",
+    "prometheus_client.start_wsgi_server",
+    "wsgiref.simple_server",
+)
 # The only node package that may import the payment API's protobuf messages.
 API_PACKAGES: Final = ("node.api",)
 
@@ -329,6 +337,17 @@ def test_restricted_libraries_are_imported_only_where_allowed() -> None:
         for line, name in imports(path)
         for library, allowed in IMPORTERS.items()
         if within(name, (library,)) and not within(module(path), allowed)
+    ]
+    assert not found, "\n".join(found)
+
+
+def test_no_server_asks_dns_for_its_own_name() -> None:
+    found = [
+        f"{location(path, line)}: {name} looks up its address; use coordinator.runtime.wsgi_server"
+        for path in sources()
+        if not within(module(path), ("tests", "coordinator.runtime.wsgi_server"))
+        for line, name in imports(path)
+        if within(name, SERVERS_THAT_ASK_DNS)
     ]
     assert not found, "\n".join(found)
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector, start_http_server
+from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector, make_wsgi_app
 
-from coordinator.runtime.addresses import split_address
+from coordinator.runtime.wsgi_server import WsgiServer
 from deploy.backup import BackupError
 
 
@@ -14,7 +14,7 @@ class BackupMetrics:
     """How current the backup is. Times are 0 until the service has seen a restorable backup."""
 
     def __init__(self) -> None:
-        self.registry = registry = CollectorRegistry()
+        self.registry = registry = CollectorRegistry(support_collectors_without_names=True)
         ProcessCollector(registry=registry)
         self.last_upload = Gauge(
             "kessai_backup_last_upload_timestamp_seconds",
@@ -66,7 +66,6 @@ class ArchiveMetrics:
 def serve_metrics(address: str, registry: CollectorRegistry) -> None:
     """Serves HTTP at `host:port` in daemon threads. Raises `BackupError`."""
     try:
-        host, port = split_address(address)
-        start_http_server(port, host, registry)
-    except (OSError, ValueError, OverflowError) as problem:
+        WsgiServer(address).start(make_wsgi_app(registry))
+    except (OSError, ValueError) as problem:
         raise BackupError(f"cannot serve metrics at {address}: {problem}") from problem

@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from prometheus_client import CollectorRegistry, start_http_server
+from prometheus_client import CollectorRegistry, make_wsgi_app
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from coordinator.runtime.addresses import split_address
+from coordinator.runtime.wsgi_server import WsgiServer
 from coordinator.tls.connections import Role
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
@@ -87,14 +87,14 @@ def serve(topology: Topology, address: str) -> Iterator[None]:
         tls.check()
     collector = AlarmCollector(lambda: fetch_status(topology, _STATUS_TIMEOUT_S, Role.WATCHER))
     collector.collect()  # report unusable credentials now, not in every scrape
-    registry = CollectorRegistry()
+    registry = CollectorRegistry(support_collectors_without_names=True)  # for `name[]`
     registry.register(collector)
-    host, port = split_address(address)
     try:
-        server, _ = start_http_server(port, host, registry)
+        server = WsgiServer(address)
     except OSError as problem:
         raise ClusterError(f"cannot listen on {address}: {problem.strerror}") from problem
     with server:
+        server.start(make_wsgi_app(registry))
         try:
             yield
         finally:

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from http import HTTPStatus
-from socketserver import ThreadingMixIn
-from threading import Thread
 from typing import Any, Final, TypeVar
-from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 from wsgiref.types import StartResponse, WSGIEnvironment
 
 from prometheus_client import CollectorRegistry, ProcessCollector, make_wsgi_app
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from coordinator.runtime.addresses import split_address
+from coordinator.runtime.wsgi_server import WsgiServer
 from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA, CertificateError, Credentials
 from coordinator.tls.identity import MONITORING_ROLES
 from kessai_wire.control_pb2 import NodeStatus
@@ -48,7 +44,7 @@ class _Application(Collector):
         self._metrics = metrics
         self._status = status
         self._loop = asyncio.get_running_loop()
-        registry = CollectorRegistry()
+        registry = CollectorRegistry(support_collectors_without_names=True)  # for `name[]`
         registry.register(self)
         if blocking is not None:
             registry.register(blocking)
@@ -92,22 +88,10 @@ class _Application(Collector):
         return asyncio.run_coroutine_threadsafe(call_read(), self._loop).result(TIMEOUT_S)
 
 
-class _QuietHandler(WSGIRequestHandler):
-    """An HTTP request handler without an access log."""
-
-    def log_message(self, format: str, *args: Any) -> None:
-        """Suppress the access log, which health checks would flood."""
-
-
-class _Server(ThreadingMixIn, WSGIServer):
-    """One thread per connection. With TLS, only the monitoring roles get a response."""
-
-    daemon_threads = True
-    request_queue_size = 128
+class _Server(WsgiServer):
+    """With TLS, only the monitoring roles get a response."""
 
     def __init__(self, address: str, tls: Credentials | None) -> None:
-        host, port = split_address(address)
-        self.address_family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         self._tls = tls
         if tls is not None:
             # Not `tls.server_context()`, which requires TLS 1.3: scrapers may use 1.2.
@@ -117,7 +101,7 @@ class _Server(ThreadingMixIn, WSGIServer):
             self._context.verify_mode = ssl.CERT_REQUIRED
             self._context.load_cert_chain(tls.folder / CERTIFICATE)
             tls.reload_on_handshake(self._context)
-        super().__init__((host, port), _QuietHandler)
+        super().__init__(address)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         """Serve one connection, after checking the client's role if TLS is on."""
@@ -137,13 +121,12 @@ def serve(
     address: str,
     tls: Credentials | None = None,
     blocking: Collector | None = None,
-) -> WSGIServer:
+) -> WsgiServer:
     """Serve HTTP metrics and health checks on `host:port` (port 0: any). Raises `OSError`.
 
     The server runs in daemon threads.
     `metrics` is collected on the event loop, and `blocking` in the request's thread.
     """
     server = _Server(address, tls)
-    server.set_app(_Application(metrics, status, blocking))
-    Thread(target=server.serve_forever, name="http", daemon=True).start()
+    server.start(_Application(metrics, status, blocking))
     return server

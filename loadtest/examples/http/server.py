@@ -11,8 +11,9 @@ import threading
 from collections import Counter
 from contextlib import suppress
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from socketserver import ThreadingTCPServer
 from typing import NotRequired, TypedDict
 
 REJOIN_DELAY_S = 20
@@ -134,9 +135,11 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
 
-class Server(ThreadingHTTPServer):
+class Server(ThreadingTCPServer):
     """While it is frozen, the kernel still accepts the terminals' connections and requests."""
 
+    allow_reuse_address = True
+    daemon_threads = True
     request_queue_size = 1024
 
 

@@ -11,8 +11,9 @@ import threading
 import time
 from contextlib import suppress
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from socketserver import ThreadingTCPServer
 
 ROUND_TRIP_S = 0.005
 """The time between reading a balance and writing it, as if a database kept it."""
@@ -96,9 +97,11 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
 
-class Server(ThreadingHTTPServer):
+class Server(ThreadingTCPServer):
     """Lets all terminals connect at once."""
 
+    allow_reuse_address = True
+    daemon_threads = True
     request_queue_size = 1024
 
 

@@ -62,7 +62,7 @@ async def test_leader_health_check_passes_only_on_a_node_that_accepts_payments(
 @pytest.mark.soak(ci=True)
 async def test_liveness_fails_while_the_event_loop_is_blocked(fetch, monkeypatch):
     monkeypatch.setattr(http, "TIMEOUT_S", 0.5)
-    monkeypatch.setattr(http._QuietHandler, "timeout", 60)
+    monkeypatch.setattr("coordinator.runtime.wsgi_server._QuietHandler.timeout", 60)
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(fetch, "/healthz").result()[0] == 503
 
