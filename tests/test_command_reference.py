@@ -151,7 +151,7 @@ def test_command_reference_matches_the_declarations():
 @pytest.mark.soak(ci=True)
 def test_command_reference_is_the_same_with_another_width_language_and_core_count():
     script = (
-        "import os; os.cpu_count = lambda: 97\n"
+        "import os; os.sched_getaffinity = lambda pid: range(97)\n"
         "from tests.test_command_reference import reference\n"
         "print(ascii(reference()))"
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Sequence
 from typing import Final
@@ -14,6 +13,7 @@ from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.state import PROJECT, STATE
 from loadtest.cli.output import show_markdown
 from loadtest.reports.markdown import Markers
+from loadtest.runs.machine_load import count_workers
 from loadtest.runs.progress import ProgressReporter
 from loadtest.verification.mutants import catalogue, seeds, trials
 from loadtest.verification.mutants.mutant import Mutant
@@ -39,7 +39,7 @@ SIMULATOR: Final = PROJECT / "docs" / "simulator.md"
     help="Maximum simulation runs per mutant.",
 )
 @click.option(
-    "--jobs", type=params.Integer(min=1), default=os.cpu_count() or 1, help="Worker processes."
+    "--jobs", type=params.Integer(min=1), default=count_workers(), help="Worker processes."
 )
 @click.option("--write", is_flag=True, hidden=True, help="Update the table in the docs.")
 @json_option

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 import sys
 import textwrap
 import time
@@ -17,6 +16,7 @@ import click
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_json
 from loadtest.cli.deprecated import planted_simulations
+from loadtest.runs.machine_load import count_workers
 from loadtest.verification.simulator import run
 from loadtest.verification.simulator.events import ACQUIRER_POINTS, EventKind, ProtocolPoint
 from loadtest.verification.simulator.faults.nemesis import CoveragePair
@@ -39,7 +39,7 @@ _SEEDS: Final = 100
 @click.option(
     "--jobs",
     type=_POSITIVE,
-    default=os.cpu_count() or 1,
+    default=count_workers(),
     show_default=True,
     help="Worker processes.",
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable
@@ -9,6 +10,7 @@ from statistics import median
 from typing import Final
 
 from deploy.clusters.interface import Cluster
+from loadtest.runs.cpu_quota import find_quotas
 from loadtest.runs.machine import find_owners, read_counters, sample_between
 
 MAX_IDLE_SHARE: Final = 0.25
@@ -23,6 +25,16 @@ _CONFIRMING_SAMPLES: Final = 9
 def count_cores() -> int:
     """Count the processor cores that this process may use."""
     return len(os.sched_getaffinity(0))
+
+
+def find_cpu_limit() -> float:
+    """Return the cores' worth of time that this process's affinity and CPU quotas allow."""
+    return min([count_cores(), *(quota.cores for quota in find_quotas(os.getpid()))])
+
+
+def count_workers() -> int:
+    """Count the worker processes that it takes to use all of `find_cpu_limit`."""
+    return math.ceil(find_cpu_limit())
 
 
 def is_too_busy(busy_share: float) -> bool:

@@ -8,7 +8,6 @@ each of a number of terminals sends its next request when the last one is answer
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -21,8 +20,7 @@ from loadtest.evidence.payments import MAX_REFUSED_PERCENT, SLOW_MS
 from loadtest.evidence.saturation import USED_SHARE, Bottleneck, HeldPeak, Saturation
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import MAX_TERMINALS
-from loadtest.runs.cpu_quota import find_quotas
-from loadtest.runs.machine_load import count_cores
+from loadtest.runs.machine_load import find_cpu_limit
 from loadtest.runs.memory import peak_memory_mib
 from loadtest.stress.cpu_limit import read_cpu_s
 
@@ -62,8 +60,7 @@ _REACH_OF_LOWER_BOUND: Final = 4.0
 
 def choose_node_cpu() -> float:
     """Return a share of a core that this machine can give to every node at once."""
-    cores = min([count_cores(), *(quota.cores for quota in find_quotas(os.getpid()))])
-    return round(min(_MAX_DEFAULT_CORES, _SHARE_OF_MACHINE * cores), 3)
+    return round(min(_MAX_DEFAULT_CORES, _SHARE_OF_MACHINE * find_cpu_limit()), 3)
 
 
 def terminals_for_capacity(peak: float) -> int:

@@ -12,6 +12,7 @@ from loadtest.drills.steps.load import MeasureCapacity
 from loadtest.evidence.events import CapacityMeasured, EventLog
 from loadtest.evidence.saturation import Bottleneck, Saturation
 from loadtest.load.plan import Progress
+from loadtest.runs import machine_load
 from loadtest.runs.cpu_quota import Quota
 from loadtest.runs.watch import ClusterObserver, DrillFailed
 from loadtest.verdicts.server_size import estimate_size
@@ -147,9 +148,9 @@ def test_nodes_on_other_hosts_give_a_lower_bound_and_take_no_size(monkeypatch):
     ("cores", "quota", "share"), [(1, None, 0.15), (2, None, 0.3), (64, None, 0.5), (64, 2, 0.3)]
 )
 def test_default_share_fits_the_machine_and_its_quota(monkeypatch, tmp_path, cores, quota, share):
-    monkeypatch.setattr(capacity, "count_cores", lambda: cores)
+    monkeypatch.setattr(machine_load, "count_cores", lambda: cores)
     quotas = {Quota(tmp_path, quota)} if quota else set()
-    monkeypatch.setattr(capacity, "find_quotas", lambda pid: quotas)
+    monkeypatch.setattr(machine_load, "find_quotas", lambda pid: quotas)
     assert capacity.choose_node_cpu() == share
 
 

@@ -1,16 +1,20 @@
 """Long measurements check the machine first."""
 
+import subprocess
+import sys
 from itertools import chain, count, repeat
 from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
+from deploy.state import PROJECT
 from loadtest.cli import compare, machine_check, review
 from loadtest.cli.bench import commands as bench
 from loadtest.cli.drill.capacity import capacity
 from loadtest.cli.machine_check import ALLOW_BUSY, warn_if_busy
 from loadtest.runs import machine_load
+from loadtest.runs.cpu_quota import Quota
 from loadtest.runs.machine import Reading
 
 
@@ -92,3 +96,27 @@ def test_cluster_under_test_is_not_other_work(monkeypatch, capsys, pids, warns):
     monkeypatch.setattr(machine_load, "count_cores", lambda: 2)
     warn_if_busy(Mock(names_by_pid=lambda: pids))
     assert bool(capsys.readouterr().err) is warns
+
+
+@pytest.mark.parametrize(
+    ("cores", "quotas", "workers"),
+    [(64, [], 64), (64, [4, 1.5], 2), (64, [0.1], 1), (2, [8], 2)],
+)
+def test_workers_fit_the_affinity_and_the_quotas(monkeypatch, tmp_path, cores, quotas, workers):
+    monkeypatch.setattr(machine_load, "count_cores", lambda: cores)
+    found = {Quota(tmp_path, each) for each in quotas}
+    monkeypatch.setattr(machine_load, "find_quotas", lambda pid: found)
+    assert machine_load.count_workers() == workers
+
+
+@pytest.mark.soak(ci=True)
+def test_sim_and_mutants_default_to_one_worker_on_one_allowed_core():
+    script = (
+        "import os; os.cpu_count = lambda: 97\n"
+        "os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])\n"
+        "from loadtest.cli.main import main\n"
+        "for name in ('sim', 'mutants'):\n"
+        "    print(main.get_command(None, name).make_context(name, []).params['jobs'])"
+    )
+    printed = subprocess.check_output([sys.executable, "-c", script], cwd=PROJECT, text=True)
+    assert printed.split() == ["1", "1"]
