@@ -21,6 +21,9 @@ OUTSIDE_SHARE: Final = 0.25
 WORKING_SHARE: Final = 0.05
 """Other programs were working if they used this share. An idle machine's daemons use less."""
 
+THROTTLED_SHARE: Final = 0.05
+"""A CPU quota limited a run if it throttled for this share of the time. Short bursts cost less."""
+
 
 class Limit(enum.StrEnum):
     """Something other than the cluster that limited a run."""
@@ -133,10 +136,10 @@ def describe_blocking_scenario(blocked_ms: Mapping[str, float]) -> BilingualText
             file = name.removeprefix(SCENARIO)
             return BilingualText(
                 f"the scenario {file} held up every terminal for {ms / 1000:,.1f} s in all, in "
-                "calls that block, such as HTTP requests; make them before the load, or use more "
-                "--processes",
-                f"シナリオ {file} が、HTTP 要求などのブロックする呼び出しで全端末を合計 "
-                f"{ms / 1000:,.1f} 秒止めました。負荷の開始前に済ませるか、"
+                "computing or in calls that block, such as HTTP requests; do that work before the "
+                "load, or use more --processes",
+                f"シナリオ {file} が、計算または HTTP 要求などのブロックする呼び出しで"
+                f"全端末を合計 {ms / 1000:,.1f} 秒止めました。負荷の開始前に済ませるか、"
                 "--processes を増やしてください",
             )
     return None

@@ -13,6 +13,7 @@ from loadtest.evidence.usage import (
     QUEUEING_REMEDY,
     REMEDIES,
     SHARED_MACHINE_REMEDY,
+    THROTTLED_SHARE,
     WORKING_SHARE,
     Limit,
     Usage,
@@ -57,8 +58,6 @@ _CHECKER_LABELS: Final = {
     ),
 }
 """JSON and JUnit keep a checker's own name."""
-
-_THROTTLED_SHARE: Final = 0.01
 
 
 def format_value(metric: Metric, value: float | None) -> str:
@@ -176,7 +175,7 @@ def describe_source(source: Limit, usage: Usage | None) -> str:
 
 def word_source(source: Limit, usage: Usage | None) -> BilingualText:
     """Return `describe_source` in both languages."""
-    if source is Limit.MACHINE and usage and usage.throttled_share >= _THROTTLED_SHARE:
+    if source is Limit.MACHINE and usage and usage.throttled_share >= THROTTLED_SHARE:
         return phrase("source_quota", usage.quota_cores)
     if source is not Limit.TERMINALS and usage and usage.blocked_ms:
         scenario = describe_blocking_scenario(usage.blocked_ms)

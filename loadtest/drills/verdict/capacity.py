@@ -19,7 +19,7 @@ from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.saturation import Bottleneck
-from loadtest.evidence.usage import FULL_SHARE, Limit
+from loadtest.evidence.usage import FULL_SHARE, THROTTLED_SHARE, Limit
 from loadtest.verdicts.checks import MeasuredCheck, Status, compare
 from loadtest.verdicts.decide import WithoutDelay, rule
 from loadtest.verdicts.metrics import Metric
@@ -45,8 +45,6 @@ _RESOURCES: Final = {
 _OF_CLUSTER: Final = {*_RESOURCES.values(), Bottleneck.REFUSALS} - {Bottleneck.GENERATOR}
 
 _AT_PEAK: Final = " at the peak"  # evidence seals it in the subjects of checks
-
-_THROTTLED_SHARE: Final = 0.05
 
 _OF_THROUGHPUT: Final = frozenset(
     {Metric.ELAPSED_PERCENT, Metric.SERVED_SHARE, Metric.MEDIAN_GROWTH}
@@ -200,7 +198,7 @@ def find_bottleneck(evidence: Evidence, from_ms: float, to_ms: float) -> Bottlen
     """Name what was used up in a period, or else the resource with most of its latency."""
     history = evidence.history
     if samples := [sample for sample in history.machine if from_ms < sample.at_ms <= to_ms]:
-        is_throttled = fmean(sample.throttled_share for sample in samples) >= _THROTTLED_SHARE
+        is_throttled = fmean(sample.throttled_share for sample in samples) >= THROTTLED_SHARE
         if is_throttled or fmean(sample.busy_share for sample in samples) >= FULL_SHARE:
             return Bottleneck.MACHINE
         if fmean(sample.generator_cores for sample in samples) >= FULL_SHARE:

@@ -22,7 +22,11 @@ class ScenarioBlocking:
         self._waited_s = 0.0
 
     def run(self, step: Callable[[], None]) -> None:
-        """Run a step of the scenario. One that only computes or waits for a core is not counted."""
+        """Run a step of the scenario, and count its time if the thread slept in it.
+
+        A wait for a core is not sleep. One for the interpreter's lock is, so a step that only
+        computes may be counted while another thread runs.
+        """
         before = resource.getrusage(resource.RUSAGE_THREAD)
         began_s = time.monotonic()
         step()

@@ -309,6 +309,11 @@ def test_quota_is_named_if_it_throttled_the_run(run):
     assert "quota of 0.5 cores" in run(lambda at: SLOW_NODE, throttled, max_p99_ms=100).reason
 
 
+def test_quota_is_not_named_if_it_throttled_only_short_bursts(run):
+    throttled = changed(STARVED, quota_cores=0.5, throttled_share=0.02)
+    assert "quota" not in run(lambda at: SLOW_NODE, throttled, max_p99_ms=100).reason
+
+
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("machine", [IDLE, STARVED])
 @pytest.mark.parametrize("limits", [{}, {"max_error_percent": 1}, {"max_unknown": 999}])
