@@ -19,7 +19,13 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.soak
 
-COMMITS = {"0.4.0": "a154f67", "0.5.0": "87e0d9d", "0.6.0": "8581e6d", "0.7.0": "5f7cf49"}
+COMMITS = {
+    "0.4.0": "a154f67",
+    "0.5.0": "87e0d9d",
+    "0.6.0": "8581e6d",
+    "0.7.0": "5f7cf49",
+    "0.8.0": "89ee609",
+}
 *EARLIER, LATEST = COMMITS
 TERMINALS = ("T1", "T2", "T3")
 
