@@ -15,6 +15,9 @@ from coordinator.runtime.interrupts import repeat_if_lost
 
 _POLL_S: Final = 0.2
 
+_RECEIVED: Final[set[int]] = set()
+"""The stop signals so far. A service manager sends only one, and a library may swallow it."""
+
 
 @contextmanager
 def interrupt_on_signals() -> Iterator[None]:
@@ -28,6 +31,7 @@ def interrupt_on_signals() -> Iterator[None]:
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         """Handle SIGTERM by raising SIGINT in this process."""
+        _RECEIVED.add(number)
         signal.raise_signal(signal.SIGINT)  # asyncio installs its own SIGINT handler
 
     def hang_up(number: int, frame: FrameType | None) -> None:
@@ -43,17 +47,19 @@ def interrupt_on_signals() -> Iterator[None]:
         with repeat_if_lost(signal.SIGINT, KeyboardInterrupt):
             yield
     finally:
+        _RECEIVED.clear()
         for number, handler in before.items():
             signal.signal(number, handler)
 
 
 def wait_for_interrupt() -> NoReturn:
-    """Sleep until a signal's handler raises. Main thread only.
+    """Sleep until a stop signal, and raise `KeyboardInterrupt`. Needs `interrupt_on_signals`.
 
     One endless wait would miss a signal that arrives just before it, or that another thread takes.
     """
-    while True:
+    while not _RECEIVED:
         time.sleep(_POLL_S)
+    raise KeyboardInterrupt
 
 
 def outlive_terminal() -> None:

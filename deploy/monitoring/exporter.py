@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry, make_wsgi_app
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from coordinator.runtime.interrupts import interrupts_held
 from coordinator.runtime.wsgi_server import WsgiServer
 from coordinator.tls.connections import Role
 from deploy.clusters import ClusterError
@@ -86,7 +87,10 @@ def serve(topology: Topology, address: str) -> Iterator[None]:
     if tls := topology.credentials(Role.WATCHER):
         tls.check()
     collector = AlarmCollector(lambda: fetch_status(topology, _STATUS_TIMEOUT_S, Role.WATCHER))
-    collector.collect()  # report unusable credentials now, not in every scrape
+    # An interrupt here could be swallowed by gRPC's finalizers, or leave the import lock held while
+    # the query's threads wait for it.
+    with interrupts_held():
+        collector.collect()  # report unusable credentials now, not in every scrape
     registry = CollectorRegistry(support_collectors_without_names=True)  # for `name[]`
     registry.register(collector)
     try:

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 import weakref
+from contextlib import suppress
 
 import pytest
 
@@ -34,7 +35,15 @@ def call_in_finalizer(function, *arguments):
 def test_signal_that_arrives_in_a_finalizer_still_interrupts(number):
     with time_limit(LIMIT_S), interrupt_on_signals(), pytest.raises(KeyboardInterrupt):  # noqa: PT012
         call_in_finalizer(signal.raise_signal, number)
-        wait_for_interrupt()
+        threading.Event().wait()
+
+
+def test_wait_ends_for_a_sigterm_that_a_library_has_swallowed():
+    with time_limit(LIMIT_S), interrupt_on_signals():
+        with suppress(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGTERM)
+        with pytest.raises(KeyboardInterrupt):
+            wait_for_interrupt()
 
 
 def test_other_error_in_a_finalizer_is_still_reported(monkeypatch):

@@ -1,8 +1,9 @@
 """What the metrics ports of a node, the exporter and a backup have in common."""
 
 import asyncio
+import signal
 import socket
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 from unittest.mock import Mock, patch
 
@@ -12,6 +13,7 @@ from coordinator.runtime.wsgi_server import WsgiServer
 from deploy.backup.metrics import ArchiveMetrics, BackupMetrics, serve_metrics
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.monitoring import exporter
+from deploy.signals import interrupt_on_signals
 from deploy.topology import find
 from kessai_wire.control_pb2 import NodeStatus
 from node.api import http
@@ -76,3 +78,15 @@ async def test_scrape_with_a_filter_gets_only_the_named_metric(serve):
     with serve(f"127.0.0.1:{port}") as name:
         assert await asyncio.to_thread(scrape_names, port, f"?name[]={name}") == {name}
         assert not await asyncio.to_thread(scrape_names, port, "?name[]=kessai_unknown")
+
+
+def test_exporter_stops_for_a_sigterm_during_its_first_query(monkeypatch):
+    def swallow_signal(topology, *arguments):
+        with suppress(KeyboardInterrupt):  # as the finalizer of a gRPC channel does
+            signal.raise_signal(signal.SIGTERM)
+        return ClusterStatus(topology, dict.fromkeys(("a1", "a2", "a3")))
+
+    monkeypatch.setattr(exporter, "fetch_status", swallow_signal)
+    serving = exporter.serve(find("one-site-3node"), f"127.0.0.1:{free_port()}")
+    with interrupt_on_signals(), pytest.raises(KeyboardInterrupt), serving:
+        pass
