@@ -5,8 +5,9 @@ It uses gRPC because etcd's HTTP gateway rejects client certificates once authen
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import Any, Final, NamedTuple
 
 import grpc
@@ -27,6 +28,11 @@ _TRANSIENT: Final = (
     grpc.StatusCode.UNKNOWN,
 )
 
+_HEAD_START_S: Final = 0.3
+"""How long the first endpoint has to answer before another is preferred."""
+
+_POLL_S: Final = 0.005
+
 
 class Grant(NamedTuple):
     """Access to one key or, if `key` ends with a slash, to all keys under it."""
@@ -44,7 +50,7 @@ class MemberInfo(NamedTuple):
 
 
 class EtcdAdmin:
-    """Sends each request to the first endpoint that responds.
+    """Sends each request to a member that answers, so that a hung one costs no timeout.
 
     Every method is idempotent, and raises `Unavailable` or `Refused`.
     """
@@ -55,6 +61,7 @@ class EtcdAdmin:
         self._endpoints = list(endpoints)
         self._tls = tls
         self._timeout_s = timeout_s
+        self._is_ordered = len(endpoints) < 2
 
     def leader_term(self) -> int:
         """The Raft term if the responding member is etcd's leader; otherwise 0."""
@@ -157,11 +164,12 @@ class EtcdAdmin:
 
         Return None for an error whose message contains `done`.
         """
+        if not self._is_ordered:
+            self._order_endpoints()
         problems = []
         for endpoint in tuple(self._endpoints):
-            credentials = self._tls.channel() if self._tls else None
             try:
-                with closing(BlockingChannel(endpoint, credentials, _OPTIONS)) as channel:
+                with self._connect(endpoint) as channel:
                     return getattr(stub(channel), method)(request, timeout=self._timeout_s)
             except grpc.RpcError as problem:
                 details = problem.details() or problem.code().name
@@ -172,3 +180,38 @@ class EtcdAdmin:
                     raise Refused(problems[-1]) from problem
                 self._endpoints.append(self._endpoints.pop(0))  # try it last from now on
         raise Unavailable("; ".join(problems) or "no etcd member to ask")
+
+    def _order_endpoints(self) -> None:
+        """Ask all members at once, and put those first that answer. Raises `Unavailable`."""
+        with ExitStack() as channels:
+            calls = {}
+            for endpoint in self._endpoints:
+                stub = rpc.MaintenanceStub(channels.enter_context(self._connect(endpoint)))
+                calls[endpoint] = stub.Status.future(rpc.StatusRequest(), timeout=self._timeout_s)
+            first, head_start_ends_at = calls[self._endpoints[0]], time.monotonic() + _HEAD_START_S
+            while not (_has_leader(first) or all(call.done() for call in calls.values())):
+                if time.monotonic() > head_start_ends_at and any(map(_answered, calls.values())):
+                    break
+                time.sleep(_POLL_S)
+            if not any(map(_answered, calls.values())):
+                problems = (f"etcd at {at}: {call.details()}" for at, call in calls.items())
+                raise Unavailable("; ".join(problems))
+            self._endpoints.sort(
+                key=lambda at: (_has_leader(calls[at]), _answered(calls[at])), reverse=True
+            )
+        self._is_ordered = True
+
+    def _connect(self, endpoint: str) -> closing[BlockingChannel]:
+        credentials = self._tls.channel() if self._tls else None
+        return closing(BlockingChannel(endpoint, credentials, _OPTIONS))
+
+
+def _answered(call: Any) -> bool:
+    """Whether a member has responded to a call, even if with a refusal."""
+    return bool(call.done()) and call.code() not in _TRANSIENT
+
+
+def _has_leader(status_call: Any) -> bool:
+    """Whether a member has responded that it knows etcd's leader."""
+    is_ok = status_call.done() and status_call.code() is grpc.StatusCode.OK
+    return bool(is_ok and status_call.result().leader)

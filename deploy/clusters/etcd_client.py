@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec.structs import replace
 
 from coordinator.etcd.admin import EtcdAdmin
 from coordinator.etcd.client import EtcdClient
 from coordinator.tls.connections import Role
 from deploy.topology import Topology
+
+_ADMIN_TIMEOUT_S: Final = 5.0
 
 
 def connect(topology: Topology, role: Role = Role.OPERATOR) -> EtcdClient:
@@ -36,4 +40,5 @@ def extend_deadline(topology: Topology, at_least_ms: int) -> Topology:
 
 def admin(topology: Topology) -> EtcdAdmin:
     """Creates an etcd client with admin rights, only for members that Kessai itself runs."""
-    return EtcdAdmin([member.client for member in topology.etcd], topology.credentials())
+    endpoints = [member.client for member in topology.etcd]
+    return EtcdAdmin(endpoints, topology.credentials(), _ADMIN_TIMEOUT_S)
