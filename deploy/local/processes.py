@@ -137,9 +137,9 @@ class ProcessCluster(LiveCluster):
         """Starts the named processes, or else etcd, the nodes and the coordinators in that order.
 
         Coordinators start after a leader is elected, or they would see a failed site. If a full
-        start fails or is interrupted, the processes it launched are stopped. An etcd alarm or a
-        failed etcd minority stops nothing: `EtcdDegraded` is raised at the end. Nor do full disks,
-        which raise `DiskFull`.
+        start fails or is interrupted, the processes it launched are stopped, unless a node was
+        running before: it may need them to serve. An etcd alarm or a failed etcd minority stops
+        nothing: `EtcdDegraded` is raised at the end. Nor do full disks, which raise `DiskFull`.
 
         `wait_s` is the timeout of each step. With names, 0 means do not wait.
         """
@@ -181,7 +181,8 @@ class ProcessCluster(LiveCluster):
                     self._launch_all("the coordinators", self._coordinators)
                 raise
             except BaseException:
-                self._stop([name for name in self._programs if name not in before], 2.0)
+                if set(before).isdisjoint(self._nodes):
+                    self._stop([name for name in self._programs if name not in before], 2.0)
                 raise
             startup.await_all()
 

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 from urllib.error import HTTPError
 
 import msgspec
@@ -456,6 +457,24 @@ def test_interrupt_during_start_leaves_no_untracked_process(tmp_path: Path) -> N
         assert program.pid() is not None
     finally:
         assert program.kill()
+
+
+@pytest.mark.parametrize(
+    ("before", "stopped"), [(("e1", "a1"), set()), (("e1",), {"e2", "e3", "a1", "a2", "a3"})]
+)
+@pytest.mark.parametrize("error", [ClusterError, KeyboardInterrupt])
+def test_failed_start_is_undone_only_if_no_node_was_running(
+    tmp_path, monkeypatch, before, stopped, error
+):
+    cluster, undone = ProcessCluster(small.topology(), tmp_path), set()
+    monkeypatch.setattr(cluster, "running", lambda: before)
+    monkeypatch.setattr(cluster, "choose_etcd", lambda names: None)
+    monkeypatch.setattr(cluster, "_prepare", lambda in_use: None)
+    monkeypatch.setattr(cluster, "_start_all", Mock(side_effect=error))
+    monkeypatch.setattr(cluster, "_stop", lambda names, grace_s: undone.update(names))
+    with pytest.raises(error):
+        cluster.start()
+    assert undone == stopped
 
 
 def test_cluster_refuses_to_start_after_its_ledger_was_moved_to_postgres(tmp_path):
