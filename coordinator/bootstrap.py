@@ -20,7 +20,7 @@ from coordinator.etcd.client import EtcdClient
 from coordinator.keyvalue import (
     EtcdRequestError,
     Get,
-    KeyValueStore,
+    KeyValueRequests,
     OutcomeUnknown,
     Put,
     Unchanged,
@@ -79,7 +79,7 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     reference_base: int = 0
 
 
-async def read_configuration(etcd_client: KeyValueStore, cluster: str) -> Configuration | None:
+async def read_configuration(etcd_client: KeyValueRequests, cluster: str) -> Configuration | None:
     """Read the cluster's configuration from etcd; None if the cluster is not initialised.
 
     Raises `InitialiseError` if it is invalid, or `EtcdRequestError` if etcd is unavailable.
@@ -97,7 +97,7 @@ async def read_configuration(etcd_client: KeyValueStore, cluster: str) -> Config
 
 
 async def initialise(
-    etcd_client: KeyValueStore,
+    etcd_client: KeyValueRequests,
     cluster: str,
     plan: BootstrapPlan,
     wait_ms: int = WAIT_MS,

@@ -18,8 +18,7 @@ from coordinator.keyvalue import (
     Delete,
     EtcdRequestError,
     KeyValue,
-    KeyValueStore,
-    OutcomeUnknown,
+    KeyValueRequests,
     Put,
 )
 from coordinator.records import EventRecord, Keys
@@ -41,7 +40,6 @@ FLUSH_S: Final = 0.5
 _BATCH: Final = 50
 _PRUNE_EVERY: Final = 20
 _RETRY_S: Final = (0.1, 0.2, 0.5)
-_TRIES: Final = 3
 
 
 class EventRecorder:
@@ -52,7 +50,7 @@ class EventRecorder:
 
     def __init__(
         self,
-        etcd: KeyValueStore,
+        etcd: KeyValueRequests,
         keys: Keys,
         source: str,
         site: str,
@@ -146,7 +144,7 @@ class EventRecorder:
         self._empty.clear()
 
 
-async def read_events(etcd: KeyValueStore, cluster: str) -> list[EventRecord]:
+async def read_events(etcd: KeyValueRequests, cluster: str) -> list[EventRecord]:
     """Read the newest cluster events from etcd, oldest first, skipping invalid ones.
 
     Raises `EtcdRequestError`.
@@ -155,32 +153,26 @@ async def read_events(etcd: KeyValueStore, cluster: str) -> list[EventRecord]:
     return [event for pair in pairs if (event := EventRecord.from_json(pair.value)) is not None]
 
 
-async def write_event(etcd: KeyValueStore, cluster: str, event: EventRecord) -> None:
-    """Write one event to the cluster's event log in etcd, retrying an unknown outcome.
+def put_event(keys: Keys, event: EventRecord) -> Put:
+    """Build the write of an event, for the transaction that makes the change which it records."""
+    return Put(keys.event(event.at_ms, event.source, secrets.token_hex(8)), event.to_json())
 
-    Raises `EtcdRequestError`.
-    """
+
+async def write_event(etcd: KeyValueRequests, cluster: str, event: EventRecord) -> None:
+    """Write one event to the cluster's event log in etcd. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
-    key = keys.event(event.at_ms, event.source, secrets.token_hex(8))
-    for attempt in range(_TRIES):
-        try:
-            await etcd.put(key, event.to_json())
-            break
-        except OutcomeUnknown:
-            if attempt == _TRIES - 1:
-                raise
-            await asyncio.sleep(_RETRY_S[attempt])
+    await etcd.transact((), [put_event(keys, event)])
     with contextlib.suppress(EtcdRequestError):
         await _prune(etcd, keys)
 
 
-async def _prune(etcd: KeyValueStore, keys: Keys) -> None:
+async def _prune(etcd: KeyValueRequests, keys: Keys) -> None:
     """Delete all but the newest `EVENTS_KEPT` events from etcd."""
     old = [Delete(pair.key) for pair in (await _list_events(etcd, keys))[:-EVENTS_KEPT]]
     for start in range(0, len(old), _BATCH):
         await etcd.transact((), old[start : start + _BATCH])
 
 
-async def _list_events(etcd: KeyValueStore, keys: Keys) -> list[KeyValue]:
+async def _list_events(etcd: KeyValueRequests, keys: Keys) -> list[KeyValue]:
     """List the event keys in etcd, oldest first."""
     return sorted((await etcd.list(keys.events)).pairs, key=lambda pair: pair.key)

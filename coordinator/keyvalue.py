@@ -136,21 +136,8 @@ class LeaseRenewals(Protocol):
         """Close the stream without revoking the lease."""
 
 
-class KeyValueStore(Protocol):
-    """The etcd operations that Kessai uses, implemented by the real and simulated clients."""
-
-    @property
-    def endpoint(self) -> str:
-        """The address of the etcd member in use."""
-
-    def set_health_checks(self, enabled: bool) -> None:
-        """Turn the continuous health checks of `run_health_checks` on or off."""
-
-    async def run_health_checks(self) -> None:
-        """Run health checks until cancelled. A failover ends the old member's streams."""
-
-    async def check_versions(self) -> None:
-        """Raise `UnsupportedVersion` if a reachable etcd member's version is too old."""
+class KeyValueRequests(Protocol):
+    """The single requests to etcd, which are all that an operator's command needs."""
 
     async def transact(
         self,
@@ -177,6 +164,23 @@ class KeyValueStore(Protocol):
 
     async def revoke(self, lease: int) -> None:
         """Revoke a lease and delete its keys. Raises `LeaseGone`, or as `transact` does."""
+
+
+class KeyValueStore(KeyValueRequests, Protocol):
+    """The etcd operations that Kessai uses, implemented by the real and simulated clients."""
+
+    @property
+    def endpoint(self) -> str:
+        """The address of the etcd member in use."""
+
+    def set_health_checks(self, enabled: bool) -> None:
+        """Turn the continuous health checks of `run_health_checks` on or off."""
+
+    async def run_health_checks(self) -> None:
+        """Run health checks until cancelled. A failover ends the old member's streams."""
+
+    async def check_versions(self) -> None:
+        """Raise `UnsupportedVersion` if a reachable etcd member's version is too old."""
 
     async def watch(self, prefix: str, start: int) -> Watch:
         """Watch `prefix` from revision `start` on. Raises `Unavailable`."""

@@ -7,12 +7,14 @@ so none can commit after `pause` has returned.
 from __future__ import annotations
 
 from coordinator.event_log import WHY_MAX
-from coordinator.keyvalue import Delete, KeyValueStore, Put, Unchanged
+from coordinator.keyvalue import Delete, Get, KeyValueRequests, Put, Unchanged
 from coordinator.records import EventRecord, Keys, PauseRecord
 from coordinator.runtime.clocks import EventStamp
 
 
-async def pause(etcd: KeyValueStore, cluster: str, by: str, reason: str, stamp: EventStamp) -> bool:
+async def pause(
+    etcd: KeyValueRequests, cluster: str, by: str, reason: str, stamp: EventStamp
+) -> bool:
     """Pause automatic failover; False if it was already paused. Raises `EtcdRequestError`."""
     keys, reason = Keys(cluster), reason[:WHY_MAX]
     writes = (
@@ -22,11 +24,14 @@ async def pause(etcd: KeyValueStore, cluster: str, by: str, reason: str, stamp: 
     return (await etcd.transact((Unchanged(keys.pause, 0),), writes)).succeeded
 
 
-async def resume(etcd: KeyValueStore, cluster: str, by: str, stamp: EventStamp) -> bool:
+async def resume(etcd: KeyValueRequests, cluster: str, by: str, stamp: EventStamp) -> bool:
     """Resume automatic failover; False if it was not paused. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
     writes = (Delete(keys.pause), _put_event(keys, by, "failover-resumed", "pause removed", stamp))
-    return not (await etcd.transact((Unchanged(keys.pause, 0),), (), writes)).succeeded
+    while paused := (await etcd.transact((), (Get(keys.pause),))).found.get(keys.pause):
+        if (await etcd.transact((Unchanged(keys.pause, paused.mod_revision),), writes)).succeeded:
+            return True
+    return False
 
 
 def _put_event(keys: Keys, by: str, kind: str, why: str, stamp: EventStamp) -> Put:

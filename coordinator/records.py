@@ -50,6 +50,8 @@ class Keys:
         """Exists from the last site's takeover until all of etcd's members have rejoined (X7)."""
         self.pause = f"{self.prefix}pause"
         """Exists while automatic site failover is paused."""
+        self.receipts = f"{self.prefix}receipts"
+        """Tells an operator's command whether a write has committed, if the answer was lost."""
         self.events = f"{self.prefix}events/"
         """The prefix of the event log."""
         self.reports = f"{self.prefix}reports/"

@@ -18,7 +18,7 @@ from coordinator.keyvalue import (
     Delete,
     EtcdRequestError,
     Get,
-    KeyValueStore,
+    KeyValueRequests,
     OutcomeUnknown,
     Put,
     Unavailable,
@@ -41,7 +41,7 @@ class Switched(msgspec.Struct, frozen=True):
 
 
 async def switch_active_site(
-    etcd: KeyValueStore,
+    etcd: KeyValueRequests,
     cluster: str,
     to: str,
     *,
@@ -86,7 +86,7 @@ async def switch_active_site(
 
 
 async def seize_leader_key(
-    etcd: KeyValueStore, cluster: str, site: str, *, by: str, stamp: EventStamp
+    etcd: KeyValueRequests, cluster: str, site: str, *, by: str, stamp: EventStamp
 ) -> int:
     """Block elections by overwriting etcd's leader key, and return the write's revision (X4).
 
@@ -96,26 +96,17 @@ async def seize_leader_key(
     abandoned, it is replaced like the key of an unresponsive leader. Raises `EtcdRequestError`.
     """
     record = LeaderRecord("", "", site, "", f"promotion/{by}/{stamp.serial}")
-    key = Keys(cluster).leader
-    for attempt in range(1, _ATTEMPTS + 1):
-        try:
-            return await etcd.put(key, record.to_json())
-        except OutcomeUnknown:
-            # Written twice it has another revision: the second is the one to fence with.
-            if attempt == _ATTEMPTS:
-                raise
-            await asyncio.sleep(_PAUSE_S)
-    raise AssertionError("the last attempt returns or raises")
+    return await etcd.put(Keys(cluster).leader, record.to_json())
 
 
-async def release_leader_key(etcd: KeyValueStore, cluster: str, epoch: int) -> None:
+async def release_leader_key(etcd: KeyValueRequests, cluster: str, epoch: int) -> None:
     """Delete the leader key if it is still at `epoch`. Raises `EtcdRequestError`."""
     key = Keys(cluster).leader
     await etcd.transact((Unchanged(key, epoch),), (Delete(key),))
 
 
 async def commit_forced_failover(
-    etcd: KeyValueStore,
+    etcd: KeyValueRequests,
     cluster: str,
     revision: int,
     configuration: Configuration,
@@ -140,7 +131,7 @@ async def commit_forced_failover(
 
 
 async def _send(
-    etcd: KeyValueStore,
+    etcd: KeyValueRequests,
     keys: Keys,
     revision: int,
     planned: Configuration,

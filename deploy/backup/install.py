@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from coordinator.bootstrap import InitialiseError, read_configuration
-from coordinator.keyvalue import EtcdRequestError, KeyValueStore, Put
+from coordinator.keyvalue import EtcdRequestError, KeyValueRequests, Put
 from coordinator.records import Keys
 from coordinator.tls.identity import CertificateError
 from coordinator.tls.revocations import REVOKED_FILE, RevocationList, parse_time, save_revocations
@@ -309,7 +309,7 @@ def publish_revocations(topology: Topology, revoked: RevocationList) -> None:
     """Merges the revocation list into etcd, from which nodes that join later get it."""
     prefix = Keys(topology.cluster).revoked
 
-    async def merge(etcd_store: KeyValueStore) -> None:
+    async def merge(etcd_store: KeyValueRequests) -> None:
         """Writes to etcd each certificate revocation that it lacks or has with an older date."""
         known = {each.key: parse_time(each.value) for each in (await etcd_store.list(prefix)).pairs}
         for name, cutoff in revoked.items():

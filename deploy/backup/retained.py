@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from coordinator.configuration import majority
-from coordinator.keyvalue import EtcdRequestError, KeyValueStore
+from coordinator.keyvalue import EtcdRequestError, KeyValueRequests
 from coordinator.records import Keys
 from coordinator.tls.identity import CertificateError
 from coordinator.tls.revocations import REVOKED_FILE, RevocationList, parse_time, read_revocations
@@ -99,7 +99,7 @@ def read_stopped_etcd(
             len(cluster.running()) < quorum or sum(c.ok or bool(c.alarm) for c in checks) >= quorum
         )
 
-    async def read(client: KeyValueStore) -> None:
+    async def read(client: KeyValueRequests) -> None:
         """Saves etcd's certificate revocations and failover pause, to keep across a restore."""
         pairs = (await client.list(keys.revoked)).pairs
         state.add_revocations(

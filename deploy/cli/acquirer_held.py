@@ -11,9 +11,10 @@ import msgspec
 
 from coordinator.runtime.installation import docs_epilog
 from deploy.cli import actions, params
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, connect_to_leader, topology_option
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, patience
 from deploy.clusters.node_client import Control
 from deploy.japan_time import format_jst
 from deploy.plurals import count_of
@@ -93,6 +94,7 @@ def held(topology: Topology, history: bool, as_json: bool, **selected: Any) -> N
 
 @click.command(epilog=_EPILOG)
 @_decision_options
+@changes_cluster(check_with="acquirer held")
 def resend(**given: Any) -> None:
     """Send held messages to their acquirer again.
 
@@ -105,6 +107,7 @@ def resend(**given: Any) -> None:
 
 @click.command(epilog=_EPILOG)
 @_decision_options
+@changes_cluster(check_with="acquirer held")
 def dismiss(**given: Any) -> None:
     """Remove held messages without sending them.
 
@@ -148,7 +151,7 @@ def _decide(
             messages = _commit(control, action, messages, reason)
     text = f"{f'would {action}' if dry_run else _PAST_TENSE[action]}: {_sum_up(messages)}"
     if messages and not dry_run:
-        actions.record_action(topology, f"acquirer-{action}", f"{text}: {reason}")
+        actions.record_result(topology, f"acquirer-{action}", f"{text}: {reason}")
     skipped = sorted(selection.rrns - {each.rrn for each in messages})
     notes = [f"no longer held: {', '.join(skipped)}"] if skipped else []
     document = {"action": action, "dry_run": dry_run, "messages": messages, "skipped": skipped}
@@ -161,6 +164,7 @@ def _commit(
     """Commit the decision, and return the messages that were still held. Raises `ClusterError`."""
     done: list[HeldMessage] = []
     user = actions.operator()[:_USER_LENGTH_MAX]
+    patience.begin_change()
     for start in range(0, len(messages), DECISIONS_PER_CALL):
         batch = messages[start : start + DECISIONS_PER_CALL]
         references = [(each.payment_key, each.rrn, each.version) for each in batch]

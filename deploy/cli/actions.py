@@ -14,6 +14,7 @@ import click
 from coordinator.event_log import WHY_MAX
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls.connections import CertificateError
+from deploy.clusters import patience
 from deploy.clusters.cluster_status import record_event
 from deploy.topology import Topology
 
@@ -55,12 +56,25 @@ def operator() -> str:
     return f"{user}@{socket.gethostname()}".replace("/", "-")
 
 
+def record_request(topology: Topology, kind: str, detail: str) -> None:
+    """Record an action that the command is about to take, as `record_action` does."""
+    record_action(topology, kind, detail)
+    patience.begin_change()
+
+
+def record_result(topology: Topology, kind: str, detail: str) -> None:
+    """Record that the command has made its change, as `record_action` does."""
+    patience.confirm_change()
+    record_action(topology, kind, detail)
+
+
 def record_action(topology: Topology, kind: str, detail: str) -> None:
     """Records an operator's action in the cluster's event log.
 
-    An etcd outage must not block a repair, so a failure is only a warning.
+    An etcd outage must not block a repair, so the wait is brief, and a failure is only a warning.
     """
     try:
-        record_event(topology, operator(), "", kind, detail[:WHY_MAX])
+        with patience.patiently(patience.BRIEF_TIMEOUT_S):
+            record_event(topology, operator(), "", kind, detail[:WHY_MAX])
     except (CertificateError, EtcdRequestError) as problem:
         click.echo(f"Warning: this action may be missing from `kessai events`: {problem}", err=True)

@@ -23,11 +23,12 @@ from deploy.backup.source import ClusterSource
 from deploy.backup.target import target_url
 from deploy.cli import backup_options as options
 from deploy.cli import params
-from deploy.cli.actions import record_action, yes_option
+from deploy.cli.actions import record_result, yes_option
+from deploy.cli.changes import changes_cluster
 from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import CLUSTERS, cli_errors, topology_if_given, topology_option
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, patience
 from deploy.inputs.values import InputError, clean, quote
 from deploy.local.started import default_topology
 from deploy.state import STATE
@@ -61,6 +62,7 @@ def archive() -> None:
 @click.option("--dry-run", is_flag=True, help="Show the preview, and change nothing.")
 @yes_option
 @json_option
+@changes_cluster(check_with="backup archive set TARGET --dry-run")
 def set_policy(target: str, topology: Topology, dry_run: bool, yes: bool, as_json: bool) -> None:
     """Store the topology's days and TARGET as the ledger's policy.
 
@@ -83,8 +85,9 @@ def set_policy(target: str, topology: Topology, dry_run: bool, yes: bool, as_jso
             click.confirm("Continue?", abort=True, err=True)
         if not dry_run:
             source.discover()
+            patience.begin_change()
             archive_policy.set_policy(source, retention, url)
-            record_action(topology, "retention-set", "; ".join(_describe_preview(preview)))
+            record_result(topology, "retention-set", "; ".join(_describe_preview(preview)))
     stored = "Stored. A backup service with these days and this target applies it at its next pass."
     result = {**msgspec.structs.asdict(preview), "stored": not dry_run}
     print_result(as_json, result, "Nothing was changed." if dry_run else stored)

@@ -18,6 +18,7 @@ from deploy.backup.retained import RetainedState
 from deploy.cli import backup_options as options
 from deploy.cli import params
 from deploy.cli.actions import dry_run_option, record_action
+from deploy.cli.changes import changes_cluster
 from deploy.cli.identity import (
     after_reference_option,
     allow_real_acquirers_option,
@@ -25,6 +26,7 @@ from deploy.cli.identity import (
 )
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_or_default
+from deploy.clusters import patience
 from deploy.hosts.cluster import SshCluster
 from deploy.local import started
 from deploy.plurals import count_of
@@ -54,6 +56,7 @@ from node.ledger.horizon import Horizon
 @options.scratch_option
 @options.credentials_option
 @json_option
+@changes_cluster(check_with="status")
 def restore(
     target: str,
     topology: Topology,
@@ -124,6 +127,7 @@ def restore(
 def _apply(plan: RestorePlan, topology: Topology, target: str, as_json: bool) -> None:
     """Install the ledger and print the result. If the cluster fails to start, say how to go on."""
     summary = _format_restore_summary(plan.restored)
+    patience.begin_change()
     try:
         plan.apply()
     except install.StartFailed as problem:
@@ -131,6 +135,7 @@ def _apply(plan: RestorePlan, topology: Topology, target: str, as_json: bool) ->
             f"{problem}\n{summary}\nDo not restore again: {topology.cluster} may "
             f"have accepted payments since. Fix the error above and {problem.remedy}."
         ) from problem
+    patience.confirm_change()
     out = plan.options.out
     if out is None:
         record_action(topology, "restored", f"up to entry {plan.restored.index} of {target}")

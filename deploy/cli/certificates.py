@@ -11,16 +11,20 @@ from pathlib import Path
 import click
 import msgspec
 
-from coordinator.keyvalue import EtcdRequestError, KeyValueStore, Listing, Put
-from coordinator.records import Keys
+from coordinator.event_log import put_event
+from coordinator.keyvalue import EtcdRequestError, Put
+from coordinator.records import EventRecord, Keys
+from coordinator.runtime.clocks import wall_ms
 from coordinator.runtime.installation import doc_path
 from coordinator.tls.identity import MERCHANT_ROLES, CertificateError, Role, serial_key
 from coordinator.tls.revocations import REVOKED_FILE, RevocationList, Revocations, read_revocations
 from coordinator.tls.trust import BUNDLES, read_certificates
-from deploy.cli.actions import record_action
+from deploy.cli.actions import operator
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, topology_or_default
 from deploy.cli.params import Parsed
+from deploy.clusters import patience
 from deploy.clusters.cluster_status import with_etcd
 from deploy.inputs.values import InputError, clean, did_you_mean, parse_enum, quote
 from deploy.operations import etcd_auth
@@ -123,6 +127,7 @@ def issue(topology: Topology, folder: Path | None, holder: Holder, as_json: bool
 @_folder
 @json_option
 @click.option("--offline", is_flag=True, help="Use the directory's revocation list, not etcd's.")
+@changes_cluster(check_with="certificates check")
 def renew(topology: Topology, folder: Path | None, offline: bool, as_json: bool) -> None:
     """Renew every certificate in the directory, except revoked ones."""
     folder = _writable_folder(topology, folder)
@@ -140,6 +145,7 @@ def renew(topology: Topology, folder: Path | None, offline: bool, as_json: bool)
                 f"cannot read the revocation list, so nothing was renewed: {problem}. Use "
                 "--offline if every revocation was made with this directory"
             ) from problem
+    patience.begin_change()
     results = []
     for holder, result in directory.renew(folder, topology, revoked):
         if isinstance(result, CertificateError):
@@ -161,6 +167,7 @@ def renew(topology: Topology, folder: Path | None, offline: bool, as_json: bool)
     type=Parsed("hex", parse_serial),
     help="Revoke only the holder's certificate with this serial number.",
 )
+@changes_cluster(check_with="events")
 def revoke(
     topology: Topology, folder: Path | None, holder: Holder, serial: int | None, as_json: bool
 ) -> None:
@@ -171,12 +178,12 @@ def revoke(
         # Also by serial number, in case this host's clock is behind the CA's.
         with suppress(CertificateError):
             keys.append(serial_key(name, read_certificates(holder.file(folder))[0].serial_number))
-    with cli_errors():
-        _sync_revocations(topology, folder, *keys)
     scope = "its current certificates" if serial is None else f"serial number {serial:X}"
-    record_action(
-        msgspec.structs.replace(topology, tls=str(folder.absolute())), "revoked", f"{name}: {scope}"
-    )
+    in_folder = msgspec.structs.replace(topology, tls=str(folder.absolute()))
+    with cli_errors():
+        _store_revocations(in_folder, keys, f"{name}: {scope}")
+        patience.confirm_change("Run the command again to finish its remaining steps.")
+        _sync_revocations(topology, folder)
     print_result(as_json, {"revoked": keys}, f"{name}: recorded the revocation of {scope}")
     known = [str(each) for each in directory.inventory(folder, topology)]
     if name not in known:
@@ -188,7 +195,6 @@ def revoke(
     if holder.role in MERCHANT_ROLES or not topology.etcd:
         return
     with cli_errors():
-        in_folder = msgspec.structs.replace(topology, tls=str(folder.absolute()))
         removed = serial is None and etcd_auth.remove_user(in_folder, holder)
     if removed:
         click.echo("Its etcd user was deleted. Give its successor another name.", err=True)
@@ -248,20 +254,19 @@ def _report(results: Sequence[tuple[Holder | str, bool, str]], as_json: bool) ->
     raise SystemExit(0 if all(ok for _, ok, _ in results) else 1)
 
 
-def _sync_revocations(topology: Topology, folder: Path, *new_keys: str) -> RevocationList:
-    """Add `new_keys` to the certificate revocation list in etcd.
+def _store_revocations(topology: Topology, revoked: Sequence[str], description: str) -> None:
+    """Add entries to the certificate revocation list in etcd, together with their event."""
+    keys, now = Keys(topology.cluster), datetime.now(UTC).isoformat().encode()
+    event = EventRecord(wall_ms(), operator(), "", "revoked", 0, 0, description)
+    writes = [*(Put(keys.revoked + each, now) for each in revoked), put_event(keys, event)]
+    with_etcd(topology, lambda etcd: etcd.transact((), writes))
 
-    If Kessai is the CA of `folder`, merge the list into the copy there and return the result.
-    """
-    prefix, now = Keys(topology.cluster).revoked, datetime.now(UTC).isoformat().encode()
 
-    async def update(etcd: KeyValueStore) -> Listing:
-        """Adds the new revocations to etcd, and returns its whole list."""
-        if new_keys:
-            await etcd.transact((), [Put(prefix + key, now) for key in new_keys])
-        return await etcd.list(prefix)
-
-    listing = with_etcd(msgspec.structs.replace(topology, tls=str(folder.absolute())), update)
+def _sync_revocations(topology: Topology, folder: Path) -> RevocationList:
+    """If Kessai is the CA of `folder`, merge etcd's revocations into its list, and return that."""
+    prefix = Keys(topology.cluster).revoked
+    in_folder = msgspec.structs.replace(topology, tls=str(folder.absolute()))
+    listing = with_etcd(in_folder, lambda etcd: etcd.list(prefix))
     merged: dict[str, datetime] = {}
     if directory.has_ca_key(folder):
         Revocations(prefix, folder / REVOKED_FILE, merged.update).deliver(listing)

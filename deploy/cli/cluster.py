@@ -16,6 +16,7 @@ from deploy.cli.actions import (
     require_confirmation,
     yes_option,
 )
+from deploy.cli.changes import changes_cluster
 from deploy.cli.identity import (
     Consent,
     after_reference_option,
@@ -33,7 +34,7 @@ from deploy.cli.options import (
     topology_or_none,
 )
 from deploy.cli.processes import started_cluster
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, patience
 from deploy.clusters.etcd_client import admin
 from deploy.clusters.node_client import leader_of
 from deploy.hosts.cluster import SshCluster
@@ -75,6 +76,7 @@ from deploy.topology.changes import Edit, describe_edits, find_edits
 )
 @new_ledger_option
 @after_reference_option
+@changes_cluster(check_with="status")
 def init(
     topology: Topology,
     auth: bool | None,
@@ -103,14 +105,16 @@ def init(
             result, text = _init_schema(cluster) if topology.postgres else _init_etcd(cluster)
         if auth and etcd_auth.applies(topology):
             etcd_auth.enable(topology)
+            patience.confirm_change()
             text += "\netcd authentication is enabled, and its users are up to date"
-            if warning := access_control_warning(admin(topology).version()):
+            if warning := access_control_warning(patience.repeat(admin(topology).version)):
                 click.echo(warning, err=True)
     print_result(as_json, result, text)
 
 
 def _init_schema(cluster: RecordedCluster) -> tuple[dict[str, object], str]:
     """Creates or migrates the PostgreSQL schema, and returns the result as JSON and as text."""
+    patience.begin_change()
     cluster_id = initialise_database(cluster)
     if cluster.topology.hosts:  # locally, `init` also tries out a DSN, and `up` makes the record
         cluster.record_id(cluster_id)
@@ -147,6 +151,7 @@ def _download(names: str, as_json: bool) -> None:
     metavar="[NAME,...]",
     help="Start nothing: fetch what any command would download later, or only the named parts.",
 )
+@changes_cluster(check_with="status")
 def up(
     topology: Topology,
     new_ledger: bool,
@@ -173,6 +178,7 @@ def up(
     if advice := _describe_due_rejoin(topology):
         # A start would revive the earlier etcd, or create an empty one from the missing members.
         raise click.ClickException(f"{advice}. `kessai restart NAME` starts a single process")
+    patience.begin_change()
     if topology.hosts:
         _up_on_hosts(topology, consent, as_json)
     elif is_temporary:
@@ -345,6 +351,7 @@ def _up_result_json(topology: Topology, root: Path, new: list[str]) -> dict[str,
 @topology_or_none
 @yes_option
 @json_option
+@changes_cluster(check_with="status")
 def down(topology: Topology | None, yes: bool, as_json: bool) -> None:
     """Stop the cluster that `kessai up` started. Its data is kept.
 
@@ -366,6 +373,7 @@ def down(topology: Topology | None, yes: bool, as_json: bool) -> None:
     cluster = cluster_of(topology, as_json)
     with cli_errors():
         running = cluster.running()
+        patience.begin_change()
         if not topology.hosts:  # the others would wait for them while they stop
             resume_frozen(cluster, lambda _: None)
         if running:

@@ -13,6 +13,7 @@ import msgspec
 
 from deploy.cli import params
 from deploy.cli.actions import operator
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.clusters import ClusterError
@@ -67,6 +68,7 @@ class Rehearsed(msgspec.Struct, frozen=True):
     metavar="ID",
     help="The window in which to switch over.",
 )
+@changes_cluster(check_with="cutover status")
 def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -> None:
     """Check and record a cutover plan, without starting it."""
     with cli_errors():
@@ -90,29 +92,34 @@ def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -
 
 
 @click.command("next")
+@click.argument("step", metavar="[STEP]", required=False, type=click.Choice([*map(str, STEPS)]))
 @topology_option
 @json_option
 @click.option("--instead", is_flag=True, help="Take over another operator's interrupted step.")
-def next_(topology: Topology, instead: bool, as_json: bool) -> None:
-    """Run the next step, or resume an interrupted one."""
+@changes_cluster(check_with="cutover status")
+def next_(topology: Topology, step: str | None, instead: bool, as_json: bool) -> None:
+    """Run the next step, or resume an interrupted one.
+
+    Name the STEP that you mean, as `kessai cutover status` lists it. The command is then safe to
+    repeat: a step that is done only prints its result, and a later one is refused.
+    """
     with cli_errors():
         runner = _make_cutover_runner(_current(topology), as_json)
         if topology.hosts and (cutover := runner.read()).next is Step.COPY:
             _check_hosts(topology, cutover.topology)  # before the old standby is stopped
-        taken = runner.next(instead=instead)
-        print_result(
-            as_json,
-            _step_json(taken),
-            f"{taken.step} ({taken.took_ms / 1000:.1f} s): {taken.said}",
-        )
+        taken = runner.next(instead=instead, expected=Step(step) if step else None)
         if taken.step is Step.COPY and not topology.hosts:
             (cluster_of(topology).root / started.CUT_OVER).touch()
+    print_result(
+        as_json, _step_json(taken), f"{taken.step} ({taken.took_ms / 1000:.1f} s): {taken.said}"
+    )
 
 
 @click.command()
 @topology_option
 @json_option
 @click.option("--instead", is_flag=True, help="Take over another operator's interrupted step.")
+@changes_cluster(check_with="cutover status")
 def back(topology: Topology, instead: bool, as_json: bool) -> None:
     """Roll back to the old site, if it is in sync."""
     with cli_errors():

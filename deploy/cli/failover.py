@@ -8,6 +8,7 @@ from coordinator import pause as failover
 from coordinator.runtime.clocks import new_event_stamp
 from deploy.cli import params
 from deploy.cli.actions import operator
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, topology_option
 from deploy.clusters.cluster_status import with_etcd
@@ -18,6 +19,7 @@ from deploy.topology import Topology
 @topology_option
 @click.option("--reason", type=params.TEXT, default="", help="Shown in status and events.")
 @json_option
+@changes_cluster(check_with="status")
 def pause(topology: Topology, reason: str, as_json: bool) -> None:
     """Pause automatic site failover until `kessai resume`.
 
@@ -40,6 +42,7 @@ def pause(topology: Topology, reason: str, as_json: bool) -> None:
 @click.command()
 @topology_option
 @json_option
+@changes_cluster(check_with="status")
 def resume(topology: Topology, as_json: bool) -> None:
     """Resume automatic site failover.
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import click
 
 from deploy.cli.actions import record_action
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_result
-from deploy.cli.options import cli_errors, cluster_of, topology_option
+from deploy.cli.options import cli_errors, topology_option
 from deploy.operations.handover import check_handover, hand_over
 from deploy.topology import Topology
 
@@ -15,6 +16,7 @@ from deploy.topology import Topology
 @topology_option
 @click.argument("target", default="")
 @json_option
+@changes_cluster(check_with="status")
 def handover(topology: Topology, target: str, as_json: bool) -> None:
     """Transfer leadership within the active site.
 
@@ -27,7 +29,7 @@ def handover(topology: Topology, target: str, as_json: bool) -> None:
         else:
             detail = f"{before.node} to {target or 'any node'}"
             record_action(topology, "handover-requested", detail)
-            after = hand_over(cluster_of(topology), before, target)
+            after = hand_over(topology, before, target)
             text = f"{before.node} (epoch {before.epoch}) -> {after.node} ({after.epoch})"
     result = {"previous": before.node, "leader": after.node, "epoch": after.epoch}
     print_result(as_json, result, text)

@@ -11,10 +11,13 @@ from coordinator.configuration import SwitchRefused
 from coordinator.election.cold_start import RESUME_EVENT
 from coordinator.keyvalue import Unavailable
 from deploy.cli.actions import operator
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.processes import started_cluster
+from deploy.clusters import patience
 from deploy.clusters.cluster_status import fetch_status, record_event
+from deploy.clusters.patience import Effect
 from deploy.local.etcd_record import EtcdRecord
 from deploy.local.folder import Folder
 from deploy.operations.last_site import RUNBOOK, LastSiteTakeover, describe_lost_quorum
@@ -64,7 +67,11 @@ def explaining_lost_quorum(topology: Topology, to: str) -> Iterator[None]:
     except SwitchTimedOut:
         raise  # it may still take effect, which its message says
     except (Unavailable, SwitchRefused) as problem:
-        if explanation := describe_lost_quorum(fetch_status(topology), to):
+        if patience.current().effect is not Effect.NONE:
+            raise  # a takeover is no remedy while the switchover may have happened
+        with patience.patiently(0):
+            status = fetch_status(topology)
+        if explanation := describe_lost_quorum(status, to):
             raise SwitchRefused(explanation) from problem
         raise
 
@@ -73,6 +80,7 @@ def explaining_lost_quorum(topology: Topology, to: str) -> Iterator[None]:
 @topology_option
 @click.option("--confirm", metavar="SITE", help="For scripts: the name of the other site.")
 @json_option
+@changes_cluster(check_with="status")
 def resume(topology: Topology, confirm: str | None, as_json: bool) -> None:
     """Let a restarted site stop waiting for the other.
 
@@ -80,7 +88,9 @@ def resume(topology: Topology, confirm: str | None, as_json: bool) -> None:
     for the other site, or both will approve payments.
     """
     with cli_errors():
-        site = fetch_status(topology).waiting_site
+        status = fetch_status(topology)
+        status.require_records()
+        site = status.waiting_site
         if not site:
             print_result(as_json, {"changed": False}, "no site waits: see `kessai status`")
             return
@@ -91,6 +101,7 @@ def resume(topology: Topology, confirm: str | None, as_json: bool) -> None:
         )
         if (confirm or click.prompt(question, err=as_json)).strip() != other:
             raise SwitchRefused(f"not confirmed: if site {other} has not taken over, give its name")
+        patience.begin_change()  # the event is the change
         record_event(topology, operator(), site, RESUME_EVENT, f"site {other} has not taken over")
     print_result(as_json, {"changed": True}, f"site {site} no longer waits: see `kessai status`")
 
@@ -98,6 +109,7 @@ def resume(topology: Topology, confirm: str | None, as_json: bool) -> None:
 @click.command()
 @topology_option
 @json_option
+@changes_cluster(check_with="status")
 def rejoin(topology: Topology, as_json: bool) -> None:
     """Bring back the lost site and witness after --last-site.
 
@@ -133,6 +145,7 @@ def rejoin(topology: Topology, as_json: bool) -> None:
 @click.command("cancel-takeover")
 @topology_option
 @json_option
+@changes_cluster(check_with="status")
 def cancel(topology: Topology, as_json: bool) -> None:
     """Undo an interrupted --last-site, and keep every payment.
 

@@ -14,7 +14,8 @@ import click
 from msgspec.structs import asdict
 
 from deploy.cli import params
-from deploy.cli.actions import confirm, dry_run_option, record_action, yes_option
+from deploy.cli.actions import confirm, dry_run_option, record_result, yes_option
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.map_option import map_option
 from deploy.cli.options import cli_errors, topology_option
@@ -43,6 +44,7 @@ def merchants() -> None:
 @dry_run_option
 @yes_option
 @json_option
+@changes_cluster(check_with="merchants list")
 def apply(
     topology: Topology, file: Path, mapping: TableMapping, dry_run: bool, yes: bool, as_json: bool
 ) -> None:
@@ -62,7 +64,7 @@ def apply(
             confirm([], skip=yes or as_json)
             with click.progressbar(length=len(parts), label="uploading", file=sys.stderr) as bar:
                 registry.upload(leader, parts, lambda sent: bar.update(1))
-            record_action(topology, "merchants-changed", _summarise_changes(changes))
+            record_result(topology, "merchants-changed", _summarise_changes(changes))
     revision = head.revision + applied
     counts = {"merchants": len(wanted.merchants), "terminals": len(wanted.terminals)}
     label = "dry run: nothing changed; the result would be" if dry_run else f"revision {revision}"

@@ -6,7 +6,8 @@ from typing import Final
 
 import click
 
-from deploy.cli.actions import record_action
+from deploy.cli.actions import record_request
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, topology_option
 from deploy.cli.processes import started_cluster
@@ -33,6 +34,7 @@ _ELECTION_WAIT_S: Final = 10.0
     help="Keep the data if only its page checksums are wrong, as after the sqlite3 shell.",
 )
 @json_option
+@changes_cluster(check_with="status")
 def new_disk(topology: Topology, node: str, force: bool, repair: bool, as_json: bool) -> None:
     """Reinitialise NODE with an empty data directory, and archive the old one.
 
@@ -51,7 +53,7 @@ def new_disk(topology: Topology, node: str, force: bool, repair: bool, as_json: 
         resolve_names(topology, [node])
         cluster = started_cluster(topology, [node], as_json)
         check_discardable(cluster, node, force=force, election_wait_s=_ELECTION_WAIT_S)
-        record_action(topology, "reinit-requested", node)
+        record_request(topology, "reinit-requested", node)
         status = reinitialise(cluster, node)
     result = {"node": node, "replica": status.replica if status else None}
     print_result(as_json, result, f"reinitialised {node}; `kessai status` shows its catch-up")
@@ -63,7 +65,7 @@ def _repair(topology: Topology, node: str, as_json: bool) -> None:
         resolve_names(topology, [node])
         cluster = started_cluster(topology, [node], as_json)
         check_repairable(cluster, node)
-        record_action(topology, "repair-requested", node)
+        record_request(topology, "repair-requested", node)
         status, archive = repair_checksums(cluster, node)
     result = {"node": node, "replica": status.replica if status else None, "archive": archive}
     print_result(as_json, result, f"verified and repaired {node}; its old files are in {archive}")

@@ -12,14 +12,15 @@ from deploy.cli import options
 from deploy.cli.actions import (
     confirm,
     dry_run_option,
-    record_action,
+    record_request,
     require_confirmation,
     yes_option,
 )
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, cluster_of, given_option, topology_option
 from deploy.cli.status import await_recovery
-from deploy.clusters import ClusterError, etcd_health
+from deploy.clusters import ClusterError, etcd_health, patience
 from deploy.clusters.interface import SITE, Cluster
 from deploy.clusters.live import process_names
 from deploy.clusters.node_client import WRITER, leader_of
@@ -43,6 +44,7 @@ _REJOIN_TIMEOUT_S: Final = 120.0
 @click.option("--freeze", is_flag=True, help="Make the processes hang, with SIGSTOP.")
 @yes_option
 @json_option
+@changes_cluster(check_with="status")
 def stop(
     topology: Topology, names: Sequence[str], kill: bool, freeze: bool, yes: bool, as_json: bool
 ) -> None:
@@ -57,7 +59,7 @@ def stop(
     """
     if kill and freeze:
         raise click.UsageError("--kill and --freeze cannot be combined")
-    with cli_errors():
+    with cli_errors(), patience.patiently(patience.BRIEF_TIMEOUT_S):
         if kill or freeze:
             _require_local(topology, names, freeze=freeze)
         cluster = started_cluster(topology, (), as_json)
@@ -115,7 +117,7 @@ def _stop_gracefully(cluster: Cluster, names: Sequence[str], as_json: bool) -> l
     processes = list_processes(cluster.topology, names, to_stop=True)
     running = _filter_running(cluster, processes)
     if running:
-        record_action(cluster.topology, "stop-requested", ", ".join(running))
+        record_request(cluster.topology, "stop-requested", ", ".join(running))
     for name in processes:
         cluster.stop([name])
         click.echo(f"stopped {name}" if name in running else f"{name} was not running", err=as_json)
@@ -130,7 +132,7 @@ def _inject_fault(
     running = _filter_running(cluster, processes)
     if running:
         listed = ", ".join(running)
-        record_action(cluster.topology, "freeze-requested" if freeze else "kill-requested", listed)
+        record_request(cluster.topology, "freeze-requested" if freeze else "kill-requested", listed)
         if freeze:
             cluster.pause(running)
         else:
@@ -149,6 +151,7 @@ def _inject_fault(
 @dry_run_option
 @yes_option
 @json_option
+@changes_cluster(check_with="status")
 def restart(
     topology: Topology, names: Sequence[str], rolling: bool, dry_run: bool, yes: bool, as_json: bool
 ) -> None:
@@ -165,7 +168,8 @@ def restart(
     """
     if not names and not rolling:
         raise click.UsageError("Missing argument 'TARGET...' (or --rolling).")
-    with cli_errors():
+    # Without --rolling, this may be the repair of etcd.
+    with cli_errors(), patience.patiently(None if rolling else patience.BRIEF_TIMEOUT_S):
         cluster = started_cluster(topology, (), as_json)
         resolved = resolve_targets(cluster, names, prefers_broken=True)
         if not (yes or dry_run or rolling):
@@ -184,11 +188,23 @@ def restart(
         confirm([preview], skip=yes or as_json or not rolling)
         if isinstance(cluster, ProcessCluster):
             cluster.choose_etcd(names)
-        record_action(topology, "restart-requested", ", ".join(names))
+        record_request(topology, "restart-requested", ", ".join(names))
+        _restart_in_turn(cluster, names, rolling=rolling, as_json=as_json)
+    print_result(as_json, {"dry_run": False, "processes": names})
+
+
+def _restart_in_turn(
+    cluster: Cluster, names: Sequence[str], *, rolling: bool, as_json: bool
+) -> None:
+    """Restart the processes one at a time. After a failure or Ctrl-C, say which are left."""
+    topology, left = cluster.topology, list(names)
+    stopped = ""
+    try:
         working = [name for name in _filter_running(cluster, names) if not cluster.is_paused(name)]
         members = [name for name in working if _is_member(cluster, name)]
         for name in _when_safe(topology, names) if rolling else names:
             was_running = name in cluster.running()
+            stopped = name
             cluster.stop([name])
             cluster.start([name])
             require_disk_space(cluster, [name])
@@ -197,8 +213,22 @@ def restart(
                 _await_rejoin(cluster, name)
             elif name in topology.programs and name not in cluster.running():
                 raise ClusterError(f"{name} did not start")
+            left.remove(name)
             click.echo(f"{'restarted' if was_running else 'started'} {name}", err=as_json)
-    print_result(as_json, {"dry_run": False, "processes": names})
+    except BaseException:
+        if rolling and left:
+            click.echo(_describe_remaining(topology, left, stopped), err=True)
+        raise
+
+
+def _describe_remaining(topology: Topology, left: Sequence[str], stopped: str) -> str:
+    """Say how to continue a rolling restart. `stopped` is the last process that it touched."""
+    commands, option = [], given_option(topology)
+    if stopped in left:  # it may be down, and a rolling restart needs a healthy cluster
+        commands.append(f"`kessai restart {stopped}{option}`")
+    if untouched := [name for name in left if name != stopped]:
+        commands.append(f"`kessai restart --rolling {' '.join(untouched)}{option}`")
+    return f"Left to restart: {', '.join(left)}. To continue, run {', and then '.join(commands)}."
 
 
 def _when_safe(topology: Topology, names: Sequence[str]) -> Iterator[str]:

@@ -8,7 +8,15 @@ from msgspec.structs import replace
 from coordinator.configuration import majority
 from coordinator.runtime.installation import docs_epilog
 from deploy.cli import options, params
-from deploy.cli.actions import confirm, dry_run_option, operator, record_action, yes_option
+from deploy.cli.actions import (
+    confirm,
+    dry_run_option,
+    operator,
+    record_action,
+    record_result,
+    yes_option,
+)
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import TopologyFile, cli_errors, cluster_of, topology_option
 from deploy.clusters import ClusterError
@@ -39,6 +47,7 @@ from deploy.topology import Topology, inherit_defaults, with_certificates
 @dry_run_option
 @yes_option
 @json_option
+@changes_cluster(check_with="status")
 def reconfigure(
     topology: Topology,
     to: Topology,
@@ -88,7 +97,7 @@ def reconfigure(
         raise
     if not new.hosts:
         options.remember_topology_file("to", folder.root)
-    record_action(new, "reconfigured", "; ".join(changes))
+    record_result(new, "reconfigured", "; ".join(changes))
     print_result(as_json, result, f"{new.cluster} was reconfigured: use the new file from now on")
 
 
@@ -118,6 +127,7 @@ def _plan(
             return replace(unfinished, by=operator())
         old = unfinished.current
     status = fetch_status(old, timeout_s=5.0)
+    status.require_records()
     plan = make_plan(status, new, operator(), allow_downtime=allow_downtime, abandoned=unfinished)
     if plan.steps:
         record.check(plan)

@@ -128,9 +128,9 @@ class RootGroup(click.Group):
             if as_json:
                 _print_json_error(problem.format_message(), problem.exit_code)
             raise
-        except (click.Abort, KeyboardInterrupt):
+        except (click.Abort, KeyboardInterrupt) as abort:
             if as_json:
-                _print_json_error("aborted", 1)
+                _print_json_error(f"aborted\n{abort}".rstrip(), 1)
             raise
 
 

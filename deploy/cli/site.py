@@ -11,10 +11,12 @@ import click
 from coordinator.configuration import SwitchRefused
 from deploy.cli import actions
 from deploy.cli.actions import operator
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.last_site import cancel, explaining_lost_quorum, rejoin, resume, take_over
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.status import status as status_command
+from deploy.clusters import patience
 from deploy.clusters.cluster_status import fetch_status
 from deploy.operations import site_switch
 from deploy.operations.etcd_leader import place_etcd_leader
@@ -54,6 +56,7 @@ site.add_command(resume)
 @actions.dry_run_option
 @actions.yes_option
 @json_option
+@changes_cluster(check_with="status")
 def switch(
     topology: Topology,
     to: str,
@@ -111,13 +114,16 @@ def _switch_over(topology: Topology, to: str, *, dry_run: bool, yes: bool, as_js
     if current.leader and current.active_site == to:
         print_result(as_json, unchanged, f"site {to} is already active")
         return
+    current.require_records()
     if dry_run:
         print_result(as_json, unchanged, f"dry run: {site_switch.preview(current, to)}")
         return
     if actions.is_interactive() and not (yes or as_json):
         actions.confirm([site_switch.preview(current, to)])
-    moved = site_switch.switch(topology, to, by=operator(), report=progress_printer(as_json))
-    place_etcd_leader(topology, progress_printer(as_json))
+    report = progress_printer(as_json)
+    moved = site_switch.switch(
+        topology, to, by=operator(), report=report, on_switched=patience.confirm_change
+    )
     print_result(
         as_json,
         {"changed": True, **asdict(moved)},
@@ -125,6 +131,7 @@ def _switch_over(topology: Topology, to: str, *, dry_run: bool, yes: bool, as_js
         f"{moved.epoch} after {moved.took_ms} ms"
         + (", sent to etcd directly" if moved.direct else ""),
     )
+    place_etcd_leader(topology, report)
 
 
 def _confirmation(

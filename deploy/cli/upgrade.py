@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import click
 
-from deploy.cli.actions import record_action
+from deploy.cli.actions import record_result
 from deploy.cli.bundle import plan as upgrade_plan
+from deploy.cli.changes import changes_cluster
 from deploy.cli.identity import send_original_time_option
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import (
@@ -16,6 +17,7 @@ from deploy.cli.options import (
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes
 from deploy.operations import original_time
+from deploy.operations.leader_requests import finish_upgrade
 from deploy.topology import Topology
 from node.ledger.commands import ACQUIRER_FORMAT, newest_format
 
@@ -29,6 +31,7 @@ def upgrade() -> None:
 @topology_option
 @send_original_time_option
 @json_option
+@changes_cluster(check_with="status")
 def finish(topology: Topology, as_json: bool, send_original_time: bool = False) -> None:
     """Enable the newest log format once every node is upgraded.
 
@@ -44,9 +47,7 @@ def finish(topology: Topology, as_json: bool, send_original_time: bool = False) 
         if leader.log_format == ACQUIRER_FORMAT and not send_original_time:
             nodes = poll_nodes(topology.control_endpoints, timeout_s=10.0)
             original_time.check_upgrade(topology, [leader, *nodes.values()])
-        reply = control.finish_upgrade()
-        if reply.refused:
-            raise ClusterError(f"the upgrade is not finished: {reply.refused}")
-    text = f"{topology.cluster} writes log format {reply.log_format}"
-    record_action(topology, "upgrade-finished", text)
-    print_result(as_json, {"log_format": reply.log_format}, text)
+        log_format = finish_upgrade(topology, leader)
+    text = f"{topology.cluster} writes log format {log_format}"
+    record_result(topology, "upgrade-finished", text)
+    print_result(as_json, {"log_format": log_format}, text)

@@ -12,10 +12,11 @@ from msgspec.structs import asdict, replace
 
 from coordinator.runtime.clocks import wall_ms
 from deploy.cli import params
-from deploy.cli.actions import confirm, dry_run_option, record_action, yes_option
+from deploy.cli.actions import confirm, dry_run_option, record_result, yes_option
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, connect_to_leader, topology_option
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, patience
 from deploy.clusters.cluster_status import ClusterStatus, poll_nodes
 from deploy.japan_time import local
 from deploy.operations import ledger_time, service_windows
@@ -50,6 +51,7 @@ def list_(topology: Topology, as_json: bool) -> None:
 @dry_run_option
 @yes_option
 @json_option
+@changes_cluster(check_with="window list")
 def apply(topology: Topology, file: Path, **options: bool) -> None:
     """Replace all windows with those in FILE.
 
@@ -70,6 +72,7 @@ def apply(topology: Topology, file: Path, **options: bool) -> None:
 @dry_run_option
 @yes_option
 @json_option
+@changes_cluster(check_with="window list")
 def end(topology: Topology, name: str, **options: bool) -> None:
     """End an active window now, or cancel a scheduled one."""
 
@@ -92,6 +95,7 @@ def end(topology: Topology, name: str, **options: bool) -> None:
 @dry_run_option
 @yes_option
 @json_option
+@changes_cluster(check_with="window correct-time --dry-run")
 def correct_time(topology: Topology, dry_run: bool, yes: bool, as_json: bool) -> None:
     """Set the ledger's time to the wall clocks.
 
@@ -120,10 +124,11 @@ def correct_time(topology: Topology, dry_run: bool, yes: bool, as_json: bool) ->
             print_result(as_json, result, "dry run: nothing changed")
             return
         confirm([], skip=yes or as_json)
+        patience.begin_change()
         done = control.correct_time()
         if done.refused:
             raise ClusterError(f"nothing is changed: {done.refused}")
-    record_action(topology, "time-corrected", f"entry {done.index}: {changes[0]}")
+    record_result(topology, "time-corrected", f"entry {done.index}: {changes[0]}")
     text = f"the ledger's time is {_format_time(done.now_ms)}, from entry {done.index} on"
     print_result(as_json, result | {"index": done.index}, text)
 
@@ -189,7 +194,7 @@ def _submit(
             reply = service_windows.order(control, confirmed_change)
             after = decode_windows(reply.windows)
             if changes:
-                record_action(topology, "windows-changed", "; ".join(changes))
+                record_result(topology, "windows-changed", "; ".join(changes))
     _print_windows(after, reply.now_ms, as_json, changes=changes, dry_run=dry_run)
 
 

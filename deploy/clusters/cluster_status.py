@@ -18,7 +18,7 @@ from coordinator.configuration import Configuration
 from coordinator.election.transactions import state_from_outcome
 from coordinator.etcd.admin import EtcdAdmin
 from coordinator.event_log import read_events, write_event
-from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore
+from coordinator.keyvalue import EtcdRequestError, Get, KeyValueRequests, Unavailable
 from coordinator.records import (
     EventRecord,
     Keys,
@@ -31,9 +31,10 @@ from coordinator.records import (
 )
 from coordinator.superseded import is_superseded
 from coordinator.tls.identity import Role
-from deploy.clusters import etcd_client, etcd_health
+from deploy.clusters import etcd_client, etcd_health, patience
 from deploy.clusters.database import DatabaseStatus, Members, poll_members
 from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
+from deploy.clusters.patient_etcd import REQUEST_DEADLINE_MS, PatientEtcd
 from deploy.clusters.refusals import diagnose_handshakes
 from deploy.topology import Endpoint, Topology
 
@@ -83,11 +84,17 @@ class EtcdRecords:
 
 def with_etcd(
     topology: Topology,
-    request: Callable[[KeyValueStore], Awaitable[_Result]],
+    request: Callable[[KeyValueRequests], Awaitable[_Result]],
     role: Role = Role.OPERATOR,
     reached: int = 0,
 ) -> _Result:
-    """Run `request` on a temporary connection to an etcd that has `reached` about that revision."""
+    """Run `request` on a temporary connection to an etcd that has `reached` about that revision.
+
+    Within `patiently`, the connection repeats each request.
+    """
+    is_patient = patience.current().timeout_s > 0
+    if is_patient:
+        topology = etcd_client.extend_deadline(topology, REQUEST_DEADLINE_MS)
 
     async def connect_and_request() -> _Result:
         """Connects to etcd, runs the caller's request, and closes the connection."""
@@ -96,7 +103,7 @@ def with_etcd(
         etcd.note_revision(reached)
         try:
             await etcd.find_superseded(_COMPARE_MEMBERS_S)
-            return await request(etcd)
+            return await request(PatientEtcd(etcd, topology.cluster) if is_patient else etcd)
         finally:
             await etcd.close()
 
@@ -118,7 +125,7 @@ def read(topology: Topology, role: Role = Role.OPERATOR) -> EtcdRecords:
     return with_etcd(topology, lambda etcd: read_records(etcd, topology.cluster), role)
 
 
-async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
+async def read_records(etcd: KeyValueRequests, cluster: str) -> EtcdRecords:
     """Reads the cluster's records over an existing etcd connection. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
     wanted = (keys.configuration, keys.leader, keys.pause, keys.reconfiguration, keys.cutover)
@@ -145,7 +152,7 @@ async def read_records(etcd: KeyValueStore, cluster: str) -> EtcdRecords:
 
 
 async def read_records_and_events(
-    etcd: KeyValueStore, cluster: str
+    etcd: KeyValueRequests, cluster: str
 ) -> tuple[EtcdRecords, tuple[EventRecord, ...]]:
     """Read all that a status needs from etcd. Raises `EtcdRequestError`."""
     return await read_records(etcd, cluster), tuple(await read_events(etcd, cluster))
@@ -218,6 +225,12 @@ class ClusterStatus:
             etcd_alarms={name: check.alarm for name, check in checks.items() if check.alarm},
             etcd_checks=checks,
         )
+
+    def require_records(self) -> EtcdRecords:
+        """Return etcd's records. Raises `Unavailable`, since their absence does not mean "no"."""
+        if self.records is None:
+            raise Unavailable(f"etcd is unavailable: {self.etcd_problem}")
+        return self.records
 
     @property
     def left_out(self) -> frozenset[str]:
@@ -395,8 +408,28 @@ class ClusterStatus:
 def fetch_status(
     topology: Topology, timeout_s: float = 1.0, role: Role = Role.OPERATOR
 ) -> ClusterStatus:
-    """Queries nodes and etcd concurrently. Unreachable processes are reported, not raised."""
-    problem = ""
+    """Queries nodes and etcd concurrently. Unreachable processes are reported, not raised.
+
+    Within `patiently`, it waits for etcd. It then asks the nodes again too, so that all is recent.
+    """
+    while True:
+        sent_at = time.monotonic()
+        with patience.patiently(0):
+            status, problem = _take_snapshot(topology, timeout_s, role)
+        if problem is None:
+            patience.current().record_answer()
+        if not isinstance(problem, Unavailable) or status.is_locked_out:
+            return status
+        if not patience.current().record_silence(problem, sent_at):
+            return status
+        time.sleep(patience.RETRY_DELAY_S)
+
+
+def _take_snapshot(
+    topology: Topology, timeout_s: float, role: Role
+) -> tuple[ClusterStatus, EtcdRequestError | None]:
+    """Query the nodes and etcd once. Return the status, and why it lacks etcd's records."""
+    problem: EtcdRequestError | None = None
     found: EtcdRecords | None = None
     events: tuple[EventRecord, ...] = ()
     tls = topology.credentials(role)
@@ -425,8 +458,9 @@ def fetch_status(
                 found = None  # an earlier etcd has answered before the current one (X7)
                 found, events = with_etcd(topology, request, role, reached)
         except EtcdRequestError as caught:
-            problem = str(caught)
-    status = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
+            problem = caught
+    at_ms = time.time_ns() // 1_000_000
+    status = ClusterStatus(topology, statuses, found, {}, str(problem or ""), at_ms)
     known = {name: check.version for name, check in etcd.items() if check.version}
     status = replace(
         status,
@@ -436,7 +470,7 @@ def fetch_status(
         installed=poll.installed,
         events=events,
     )
-    return status.with_etcd_health(etcd)
+    return status.with_etcd_health(etcd), problem
 
 
 def _read_copy_revision(

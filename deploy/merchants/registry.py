@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, patience
 from deploy.clusters.node_client import Control
 from deploy.merchants.leader import LeaderConnection
 from node.ledger import registry
@@ -163,6 +163,8 @@ def upload(
     """
     for sent, part in enumerate(parts, 1):
         last, started = sent == len(parts), time.monotonic()
+        if last:
+            patience.begin_change()
         try:
             refused = leader.call(partial(Control.update_registry, part=part))
         except ClusterError as problem:

@@ -105,6 +105,15 @@ class Cutover(msgspec.Struct, frozen=True):
         audits_ms = sum(each.took_ms for each in self.taken if each.step is Step.COMPARE)
         return self.window.end_ms - 2 * (self.way_back_ms + audits_ms // COMPARE_ROUNDS)
 
+    def find_completed(self, step: Step) -> StepRecord | None:
+        """Return a step's record, or None if it is next. Raises `ClusterError` if it is later."""
+        if step is self.next:
+            return None
+        for taken in self.taken:
+            if taken.step is step:
+                return taken
+        raise ClusterError(f"the next step is {self.next}, not {step}: see `kessai cutover status`")
+
     def refusal(self, now_ms: int) -> str:
         """Return why the next cutover step cannot run at `now_ms`; empty if it can."""
         window = self.window

@@ -11,8 +11,10 @@ from typing import Final
 import msgspec
 
 from coordinator.configuration import SwitchRefused, switch_refusal
-from coordinator.keyvalue import Get, KeyValueStore, Put, Unchanged
-from coordinator.records import Keys
+from coordinator.event_log import put_event
+from coordinator.keyvalue import Get, Put, Unchanged
+from coordinator.records import EventRecord, Keys
+from coordinator.runtime.clocks import wall_ms
 from deploy.clusters import ClusterError, ClusterNotReady, cluster_status
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import Control, NodeStatus, is_in_sync, leader_of
@@ -106,7 +108,7 @@ class CutoverRunner:
             if before.topology == cutover.topology:
                 kept = before.taken[: STEPS.index(Step.ANNOUNCE)]
                 cutover = msgspec.structs.replace(cutover, taken=kept, old_disks=before.old_disks)
-        self._write(cutover, revision)
+        self._write(cutover, revision, event=f"planned for {window.id}")
         return cutover
 
     def read(self) -> Cutover:
@@ -115,14 +117,18 @@ class CutoverRunner:
 
     # Steps --------------------------------------------------------------------------------------
 
-    def next(self, *, instead: bool = False) -> StepRecord:
+    def next(self, *, instead: bool = False, expected: Step | None = None) -> StepRecord:
         """Run or resume the next cutover step. Raises `ClusterError` if it is refused or fails.
 
-        `instead` takes over a step from another operator whose command has exited.
+        `instead` takes over a step from another operator whose command has exited. If the next
+        step is not the `expected` one, nothing runs: a step that is done only returns its record.
         """
         cutover, revision = self._planned()
         if cutover.returning:
             raise ClusterError("a rollback is in progress: resume it with `kessai cutover back`")
+        if expected and (taken := cutover.find_completed(expected)):
+            self.report(f"{expected} is already done")
+            return taken
         now_ms, windows = self._clock()
         if cutover.next is Step.SWITCH and not _scheduled(windows, cutover.window):
             raise ClusterError(
@@ -158,7 +164,7 @@ class CutoverRunner:
         done = msgspec.structs.replace(
             cutover, taken=(*cutover.taken, taken), begun="", sold_at_ms=0
         )
-        self._write(done, revision)
+        self._write(done, revision, event=f"the step {step} is done")
         return taken
 
     def _wrong_site(self, cutover: Cutover) -> str:
@@ -325,13 +331,15 @@ class CutoverRunner:
         revision = self._write(begun, revision)
         try:
             message = self._switch(cutover.old_site)
+        except ClusterNotReady:
+            raise  # the switchover may still take effect, so the rollback must be resumed
         except ClusterError:  # the new site stays active
             self._write(msgspec.structs.replace(cutover, begun="", returning=False), revision)
             raise
         self._withdraw(window, rolling_back=True)
         kept = cutover.taken[: STEPS.index(Step.COMPARE)]  # the new site keeps replicating
         done = msgspec.structs.replace(begun, taken=kept, begun="", returning=False, agreed="")
-        self._write(done, revision)
+        self._write(done, revision, event=f"rolled back to site {cutover.old_site}")
         moved = cutover.returning or window != cutover.window
         return f"{message}; rescheduled for {local(window.start_ms)}" if moved else message
 
@@ -441,24 +449,23 @@ class CutoverRunner:
 
     def _read(self) -> tuple[Cutover | None, int]:
         """Read the cutover record from etcd, and return it (or None) with its revision."""
-        key = Keys(self.cluster.topology.cluster).cutover
+        topology = self.cluster.topology
+        key = Keys(topology.cluster).cutover
+        outcome = cluster_status.with_etcd(topology, lambda etcd: etcd.transact((), (Get(key),)))
+        if (found := outcome.found.get(key)) is None:
+            return None, 0
+        return msgspec.json.decode(found.value, type=Cutover), found.mod_revision
 
-        async def read(etcd: KeyValueStore) -> tuple[Cutover | None, int]:
-            """Fetch and decode the cutover's record in etcd."""
-            found = (await etcd.transact((), (Get(key),))).found.get(key)
-            if found is None:
-                return None, 0
-            return msgspec.json.decode(found.value, type=Cutover), found.mod_revision
-
-        return cluster_status.with_etcd(self.cluster.topology, read)
-
-    def _write(self, cutover: Cutover, revision: int) -> int:
+    def _write(self, cutover: Cutover, revision: int, event: str = "") -> int:
         """Compare-and-swap the cutover in etcd; return the revision or raise `ClusterError`."""
-        key = Keys(self.cluster.topology.cluster).cutover
-        put = Put(key, msgspec.json.encode(cutover))
+        keys = Keys(self.cluster.topology.cluster)
+        writes = [Put(keys.cutover, msgspec.json.encode(cutover))]
+        if event:
+            record = EventRecord(wall_ms(), self.by, "", "cutover", 0, 0, event)
+            writes.append(put_event(keys, record))
         outcome = cluster_status.with_etcd(
             self.cluster.topology,
-            lambda etcd: etcd.transact((Unchanged(key, revision),), (put,)),
+            lambda etcd: etcd.transact((Unchanged(keys.cutover, revision),), writes),
         )
         if not outcome.succeeded:
             raise ClusterError("another operator changed the cutover: see `kessai cutover status`")

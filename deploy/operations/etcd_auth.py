@@ -6,6 +6,7 @@ etcd takes the user name from the common name (CN) of the client certificate. Th
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,7 @@ from coordinator.tls.revocations import (
     read_revocations,
 )
 from coordinator.tls.trust import read_certificates
+from deploy.clusters import patience
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.etcd_client import admin
 from deploy.tls.certificates import Holder, inventory
@@ -47,7 +49,7 @@ def applies(topology: Topology) -> bool:
 
 def is_enabled(topology: Topology) -> bool:
     """Whether the topology's own etcd checks permissions."""
-    return applies(topology) and admin(topology).auth_enabled()
+    return applies(topology) and patience.repeat(admin(topology).auth_enabled)
 
 
 def enable(topology: Topology) -> None:
@@ -55,11 +57,12 @@ def enable(topology: Topology) -> None:
     if not applies(topology):
         return
     etcd, wanted = admin(topology), users(topology, _revoked(topology))
+    patience.begin_change()
     for role, grants in _grants(Keys(topology.cluster)).items():
-        etcd.add_role(role, grants)
+        patience.repeat(partial(etcd.add_role, role, grants))
     for user, role in wanted.items():
-        etcd.add_user(user, role)
-    etcd.enable_auth()
+        patience.repeat(partial(etcd.add_user, user, role))
+    patience.repeat(etcd.enable_auth)
 
 
 def add_users(topology: Topology) -> None:
@@ -79,7 +82,7 @@ def remove_user(topology: Topology, holder: Holder) -> bool:
     user = _common_name(file)
     if user in users(topology, _revoked(topology), without=holder):
         return False
-    admin(topology).remove_user(user)
+    patience.repeat(partial(admin(topology).remove_user, user))
     return True
 
 

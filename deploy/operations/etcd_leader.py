@@ -11,7 +11,7 @@ from coordinator.etcd.leader_placement import LeaderPlacement
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import Keys
 from coordinator.tls.identity import CertificateError
-from deploy.clusters import cluster_status
+from deploy.clusters import cluster_status, patience
 from deploy.operations import etcd_auth
 from deploy.topology import Topology
 
@@ -20,10 +20,10 @@ def place_etcd_leader(topology: Topology, report: Callable[[str], None]) -> None
     """Move etcd's leader out of the active site, if etcd checks permissions.
 
     Only `root` may then move it, and a coordinator should not have that role. The move only
-    shortens a later failover, so a failure to reach etcd does not fail the caller's command.
+    shortens a later failover, so a silent etcd neither fails nor delays the caller's command.
     """
     sites = [site.name for site in topology.sites]
-    with suppress(EtcdRequestError, CertificateError):
+    with suppress(EtcdRequestError, CertificateError), patience.patiently(0):
         if len(sites) == 1 or not etcd_auth.is_enabled(topology):
             return
         records = cluster_status.read(topology)

@@ -21,12 +21,12 @@ import msgspec
 
 from coordinator import site_switch
 from coordinator.configuration import Configuration, ReplicaId, SwitchRefused
-from coordinator.keyvalue import EtcdRequestError, KeyValueStore
+from coordinator.keyvalue import EtcdRequestError, KeyValueRequests
 from coordinator.runtime.atomic_files import (
     open_atomically,
 )
 from coordinator.runtime.clocks import EventStamp, new_event_stamp
-from deploy.clusters import ClusterError, cluster_status
+from deploy.clusters import ClusterError, cluster_status, patience
 from deploy.clusters.node_client import Control, ControlError
 from deploy.operations.promotion_rules import (
     ConcurrentChange,
@@ -143,7 +143,7 @@ class PromotionResult:
 
 
 async def promote(
-    etcd: KeyValueStore,
+    etcd: KeyValueRequests,
     fence: Fence,
     cluster: str,
     sites: Mapping[str, str],
@@ -287,8 +287,13 @@ class Promotion:
                     f"not confirmed that site {old} is off: it stays active, no data was discarded"
                 ) from problem
             done = self._promote(keep_index, off=True)
+        patience.confirm_change(
+            f"Site {self.to} is active. If {self.keep} has no final list of the loss, its preview "
+            f"may be too short: keep the disks of site {old}."
+        )
         return replace(done, lost=self._report_loss(done))
 
+    @patience.patiently()
     def _promote(self, keep_index: int, *, off: bool) -> PromotionResult:
         """Block writes at the old site, and make the standby site the active one in etcd."""
         topology = self.topology
@@ -346,6 +351,7 @@ class Promotion:
         )
         return commit_index, 0
 
+    @patience.patiently()
     def _report_loss(self, done: PromotionResult) -> LossReport | None:
         """Write the final loss report from the most complete reachable replica of the old site.
 

@@ -23,7 +23,7 @@ from coordinator.configuration import (
 )
 from coordinator.runtime.clocks import new_event_stamp
 from coordinator.runtime.installation import doc_path
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, patience
 from deploy.clusters.cluster_status import ClusterStatus, with_etcd
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus
@@ -171,14 +171,15 @@ class LastSiteTakeover:
     work: Path
     report: Callable[[str], None]
 
+    @patience.patiently()
     def run(self) -> TakeoverResult:
         """Show the risk, ask twice, replace etcd, and wait until the site serves.
 
-        Raises `SwitchRefused` or `ClusterError`. After a failure, it can be run again.
+        Raises `SwitchRefused`, `ClusterError` or `EtcdRequestError`, and can then be run again.
         """
         topology, to = self.cluster.topology, self.to
         sites = [site.name for site in topology.sites]
-        preview = self.cluster.view()
+        preview = self._view_without_etcd()
         previewed = check_alone(preview, to)
         other = next(site for site in sites if site != to)
         for line in describe_risk(previewed, known_configurations(previewed, sites), to, other):
@@ -186,7 +187,7 @@ class LastSiteTakeover:
         self.report(describe_fencing(preview, to, other))
         self._confirm(other)
         # The operator may have taken minutes to answer.
-        status = self.cluster.view()
+        status = self._view_without_etcd()
         nodes = check_alone(status, to)
         if gone := {each.replica for each in previewed} - {each.replica for each in nodes}:
             raise SwitchRefused(
@@ -195,8 +196,10 @@ class LastSiteTakeover:
             )
         own = [each for each in topology.etcd if each.place == to]
         member = max(own, key=lambda each: status.etcd_checks[each.name].responds)
+        patience.begin_change()
         stopped = self._stop_others(member)
         last_index = self._take_over(nodes, member)
+        patience.confirm_change(f"Site {to} has taken over: see `kessai status`.")
         for each in topology.etcd:
             if each.name in stopped:
                 with suppress(ClusterError):  # it stays stopped, and `site rejoin` tries again
@@ -204,6 +207,11 @@ class LastSiteTakeover:
         leader = await_leader_in(topology, to, WAIT_S, None)
         not_stopped = tuple(name for name in _others(topology, member) if name not in stopped)
         return TakeoverResult(other, leader, last_index, not_stopped)
+
+    def _view_without_etcd(self) -> ClusterStatus:
+        """Take a status without waiting for etcd, whose silence is the reason for a takeover."""
+        with patience.patiently(0):
+            return self.cluster.view()
 
     def _confirm(self, other: str) -> None:
         """Ask the operator to accept the loss and vouch for the fencing. Raises `SwitchRefused`."""

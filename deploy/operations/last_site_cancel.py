@@ -18,7 +18,7 @@ from pathlib import Path
 from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.superseded import is_superseded
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, patience
 from deploy.clusters.cluster_status import read
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import leader_of
@@ -32,9 +32,8 @@ def cancel_takeover(cluster: Cluster, work: Path, report: Callable[[str], None])
     `work` is the takeover's folder for temporary files. The copy is archived last, so that an
     interrupted call can be repeated. Raises `ClusterError` or `EtcdRequestError`.
     """
-    topology, status = cluster.topology, last_site_etcd.await_status(cluster)
-    if status.records is None:
-        raise ClusterError(f"etcd is unavailable ({status.etcd_problem}): see `kessai status`")
+    topology, status = cluster.topology, cluster.view()
+    status.require_records()
     site = status.unfinished_takeover
     if not site:
         return False
@@ -47,10 +46,11 @@ def cancel_takeover(cluster: Cluster, work: Path, report: Callable[[str], None])
     earlier = EtcdAdmin([each.client for each in others], topology.credentials())
     advice = f"bring back {', '.join(each.name for each in others)}"
 
+    patience.begin_change()
     cluster.start([each.name for each in others])  # the takeover has stopped those that it reached
-    last_site_etcd.repeat(cluster, earlier.members, advice)  # until they have a quorum
+    last_site_etcd.await_members(earlier.members, advice)  # until they have a quorum
     # Check while the copy still runs, because it is all that stops the earlier etcd's nodes.
-    _check_undecided(cluster, site, earlier.revision())
+    _check_undecided(cluster, site, patience.repeat(earlier.revision))
     # Said beforehand, because `status` cannot see the takeover while its copy of etcd is stopped.
     report(
         f"stopping {member.name}; if this command is interrupted, run `kessai restart "
@@ -59,7 +59,7 @@ def cancel_takeover(cluster: Cluster, work: Path, report: Callable[[str], None])
     _stop_copy(cluster, member)
     _restart_processes(cluster, report)
 
-    last_site_etcd.repeat(cluster, partial(earlier.remove_member, member.peers), advice)
+    last_site_etcd.await_members(partial(earlier.remove_member, member.peers), advice)
     last_site_etcd.database_copy(work, member).unlink(missing_ok=True)
     last_site_etcd.record_left_out(cluster, [member.name])
     if problems := last_site_etcd.rejoin_members(cluster, [member.name], report):

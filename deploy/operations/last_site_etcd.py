@@ -14,19 +14,15 @@ from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import (
     Delete,
     EtcdRequestError,
-    Get,
-    KeyValueStore,
     Put,
-    Unavailable,
-    Unchanged,
 )
 from coordinator.records import Keys, LeftOutRecord
 from coordinator.runtime.atomic_files import write_atomically
 from coordinator.runtime.installation import doc_path
 from coordinator.superseded import REVISION_JUMP, is_superseded
 from coordinator.tls.identity import CertificateError
-from deploy.clusters import ClusterError, etcd_health
-from deploy.clusters.cluster_status import ClusterStatus, with_etcd
+from deploy.clusters import ClusterError, etcd_health, patience
+from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.interface import Cluster
 from deploy.clusters.subprocesses import run_or_raise
 from deploy.environment import child_environment
@@ -35,9 +31,7 @@ from deploy.topology import EtcdMember, Topology
 _Result = TypeVar("_Result")
 
 _MEMBER_TIMEOUT_S: Final = 30.0
-_ELECTION_TIMEOUT_S: Final = 10.0
 _STATUS_TIMEOUT_S: Final = 1.0
-_POLL_S: Final = 0.25
 
 
 def restart_alone(cluster: Cluster, member: EtcdMember, etcdutl: Path, work: Path) -> None:
@@ -67,7 +61,7 @@ def restart_alone(cluster: Cluster, member: EtcdMember, etcdutl: Path, work: Pat
         cluster.start([member.name])
         # The copy keeps the alarms of all earlier members, and each of them blocks writes.
         admin = EtcdAdmin([member.client], topology.credentials(), _MEMBER_TIMEOUT_S)
-        repeat(cluster, admin.disarm_alarms, f"see `kessai logs {member.name}`")
+        await_members(admin.disarm_alarms, f"see `kessai logs {member.name}`")
         copy.unlink()
     except OSError as problem:
         raise ClusterError(f"cannot copy the data of {member.name}: {problem}") from problem
@@ -109,32 +103,16 @@ def retire(cluster: Cluster, member: EtcdMember) -> None:
     cluster.replace_disk(member.name)
 
 
-def await_status(cluster: Cluster) -> ClusterStatus:
-    """Return the cluster's status, after waiting out an election if etcd does not answer."""
-    deadline_ms = cluster.now_ms() + _ELECTION_TIMEOUT_S * 1000
-    while (status := cluster.view()).records is None and cluster.now_ms() < deadline_ms:
-        cluster.sleep(_POLL_S)
-    return status
-
-
 def record_left_out(cluster: Cluster, members: Collection[str]) -> None:
-    """Store which members have yet to rejoin, for `kessai status`. Raises `ClusterError`."""
+    """Store which members have yet to rejoin, for `kessai status`. Raises `EtcdRequestError`."""
     key = Keys(cluster.topology.cluster).left_out
     value = LeftOutRecord(frozenset(members)).to_json()
     store(cluster, Put(key, value) if members else Delete(key))
 
 
 def store(cluster: Cluster, change: Put | Delete) -> None:
-    """Change one key, and wait out an election in etcd if necessary. Raises `ClusterError`."""
-
-    async def write(etcd: KeyValueStore) -> None:
-        """Write with a guard, so that an attempt which timed out cannot undo a later change."""
-        found = (await etcd.transact((), [Get(change.key)])).found.get(change.key)
-        guard = Unchanged(change.key, found.mod_revision if found else 0)
-        if not (await etcd.transact([guard], [change])).succeeded:
-            raise Unavailable(f"{change.key} keeps changing")
-
-    repeat(cluster, partial(with_etcd, cluster.topology, write))
+    """Change one key. Raises `EtcdRequestError`."""
+    with_etcd(cluster.topology, lambda etcd: etcd.transact((), [change]))
 
 
 def missing_members(topology: Topology) -> list[EtcdMember]:
@@ -166,8 +144,9 @@ def rejoin_members(
     """
     topology, tls = cluster.topology, cluster.topology.credentials()
     admin = EtcdAdmin([each.client for each in topology.etcd if each.name not in left_out], tls)
-    repeat(cluster, partial(_remove_learners, admin))
-    without_vote = repeat(cluster, partial(_without_vote, topology, admin))
+    patience.begin_change()
+    await_members(partial(_remove_learners, admin))
+    without_vote = await_members(partial(_without_vote, topology, admin))
     outside = [member for member in without_vote if member.name in left_out]
     problems = {}
     # All of them first: while one runs, it could be mistaken for the cluster's etcd.
@@ -187,14 +166,14 @@ def rejoin_members(
             continue
         advice = f"check its link and `kessai logs {member.name}`"
         try:
-            repeat(cluster, partial(admin.add_member, member.peers, as_learner=True), advice)
+            await_members(partial(admin.add_member, member.peers, as_learner=True), advice)
             cluster.start([member.name])
-            repeat(cluster, EtcdAdmin([member.client], tls).revision, advice)  # until it answers
-            repeat(cluster, partial(_promote, topology, admin, member), advice)
+            await_members(EtcdAdmin([member.client], tls).revision, advice)  # until it answers
+            await_members(partial(_promote, topology, admin, member), advice)
             report(f"etcd member {member.name} has rejoined")
         except ClusterError as problem:
             problems[member.name] = str(problem)
-            repeat(cluster, partial(_remove_learners, admin))
+            await_members(partial(_remove_learners, admin))
     return problems
 
 
@@ -219,15 +198,11 @@ def _remove_learners(admin: EtcdAdmin) -> None:
             admin.remove_member(peers)
 
 
-def repeat(
-    cluster: Cluster, request: Callable[[], _Result], advice: str = "see `kessai status`"
-) -> _Result:
-    """Repeat a request that fails while a member starts or etcd elects. Raises `ClusterError`."""
-    deadline_ms = cluster.now_ms() + _MEMBER_TIMEOUT_S * 1000
-    while True:
-        try:
-            return request()
-        except EtcdRequestError as problem:
-            if cluster.now_ms() > deadline_ms:
-                raise ClusterError(f"{problem}: {advice}, and run the command again") from problem
-        cluster.sleep(_POLL_S)
+def await_members(request: Callable[[], _Result], advice: str = "see `kessai status`") -> _Result:
+    """Repeat a request that etcd refuses while a member starts. Raises `ClusterError`."""
+    try:
+        with patience.patiently(_MEMBER_TIMEOUT_S) as command:
+            command.record_answer()  # this wait is for another member than the last
+            return patience.repeat(request, EtcdRequestError)
+    except EtcdRequestError as problem:
+        raise ClusterError(f"{problem}: {advice}, and run the command again") from problem

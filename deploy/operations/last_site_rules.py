@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from coordinator import site_switch
 from coordinator.configuration import Configuration, ReplicaId, SwitchRefused, is_takeover_quorum
-from coordinator.keyvalue import Delete, EtcdRequestError, Get, KeyValueStore, Put, Unchanged
+from coordinator.keyvalue import Delete, Get, KeyValueRequests, Put, Unchanged
 from coordinator.records import Keys, LastSiteRecord
 from coordinator.runtime.clocks import EventStamp
 from deploy.clusters.cluster_status import read_records
@@ -90,7 +90,7 @@ class SoleTakeover:
     answer `fence`: the operator has agreed to lose only what they all lack.
     """
 
-    etcd: KeyValueStore
+    etcd: KeyValueRequests
     fence: Fence
     cluster: str
     to: str
@@ -100,17 +100,17 @@ class SoleTakeover:
     stamp: Callable[[], EventStamp]
 
     async def run(self) -> Survivors:
-        """Take over, and return the replicas that continue. Raises `SwitchRefused`.
+        """Take over, and return the replicas that continue.
 
-        It tries for a while, because the nodes must first find the new etcd.
+        It tries for a while, because the nodes must first find the new etcd. Raises `SwitchRefused`
+        or `EtcdRequestError`.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _TAKEOVER_TIMEOUT_S
         while True:
             try:
-                # Each attempt withdraws again, because a failed one may have committed after all.
                 return await self._activate(await self._withdraw_configuration())
-            except (ConcurrentChange, EtcdRequestError) as problem:
+            except ConcurrentChange as problem:
                 if loop.time() > deadline:
                     raise SwitchRefused(
                         f"site {self.to} has not taken over: {problem}. Run the command again"

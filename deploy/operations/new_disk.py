@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from coordinator.runtime.installation import doc_path
+from coordinator.superseded import is_superseded
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import ClusterStatus, fetch_status
+from deploy.clusters.cluster_status import ClusterStatus, fetch_status, highest_epoch
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, leader_of
 from deploy.operations.alarms.disk import describe_full_disks
@@ -37,6 +38,8 @@ def check_discardable(cluster: Cluster, node: str, *, force: bool, election_wait
             f"`kessai stop {node}`"
             + ("" if current.leader else f". But no leader serves: see {_OUTAGE_RUNBOOK}")
         )
+    if not force and is_superseded(0, highest_epoch(current.statuses)):
+        current.require_records()  # the last site has taken over, and only etcd knows of the rejoin
     if not force and current.awaits_loss_listing(node):
         raise ClusterError(
             f"{node} may hold payments that were lost when the last site took over: "

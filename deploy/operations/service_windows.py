@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import msgspec
 
 from deploy.bilingual import BilingualText
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, patience
 from deploy.clusters.node_client import Control
 from deploy.inputs import files, schema
 from deploy.inputs.values import InputError
@@ -142,6 +142,7 @@ def order(
     reply = control.windows()
     now = decode_windows(reply.windows)
     wanted = Windows(now.revision + 1, change(now, reply.now_ms), rolled_back or msgspec.UNSET)
+    patience.begin_change()
     reply = control.replace_windows(encode_windows(wanted))
     if reply.refused:
         raise ClusterError(f"nothing is changed: {reply.refused}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +13,7 @@ from msgspec.structs import replace
 from coordinator.keyvalue import Delete, Put
 from coordinator.records import Keys, LastSiteRecord
 from coordinator.superseded import is_superseded
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, patience
 from deploy.clusters.cluster_status import highest_epoch, record_event
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import Control, NodeStatus, leader_of
@@ -51,18 +50,17 @@ class SiteRejoin:
     loss: str = ""
     """The most that was lost, or that this is unknown. It is set even if `run` fails."""
 
+    @patience.patiently()
     def run(self) -> bool:
         """Rejoin etcd's members, and then the nodes. Return False if there was nothing to do.
 
         Each key in etcd is deleted only after its work is done, because `kessai status` asks for
-        this command while one exists. Raises `ClusterError`.
+        this command while one exists. Raises `ClusterError` or `EtcdRequestError`.
         """
-        topology, status = self.cluster.topology, last_site_etcd.await_status(self.cluster)
-        records = status.records
+        topology, status = self.cluster.topology, self.cluster.view()
         if is_superseded(0, highest_epoch(status.statuses)):  # or nobody has ever taken over
             self.loss = "unknown, until the other site's disks have been listed"
-        if records is None:
-            raise ClusterError(f"etcd is unavailable ({status.etcd_problem}): see `kessai status`")
+        records = status.require_records()
         if records.awaits_configuration:  # more members would keep it from being repeated
             raise ClusterError(
                 "the last site's takeover is unfinished, so nothing can rejoin yet: run "
@@ -106,8 +104,7 @@ class SiteRejoin:
         statuses = cluster.statuses()
         earlier = [name for name in discarded if _has_earlier_disk(statuses[name], record)]
         record = self._list_loss(record, site, earlier)
-        event = (self.by, record.site, "given-up", _LOSS_EVENT + self.loss)
-        last_site_etcd.repeat(cluster, partial(record_event, topology, *event))
+        record_event(topology, self.by, record.site, "given-up", _LOSS_EVENT + self.loss)
         self._store(record)
         for name in discarded:
             reinitialise(cluster, name)

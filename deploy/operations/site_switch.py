@@ -16,10 +16,10 @@ from coordinator import site_switch
 from coordinator.configuration import SwitchRefused, plan_switchover
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.runtime.clocks import new_event_stamp
-from deploy.clusters import cluster_status
-from deploy.clusters.clock import Clock
+from deploy.clusters import cluster_status, patience
 from deploy.clusters.cluster_status import record_event, with_etcd
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of
+from deploy.operations.leader_requests import Attempts, await_leader, was_busy
 from deploy.topology import Topology
 
 WAIT_S: Final = 20.0
@@ -33,7 +33,11 @@ _ABORT_GRACE_S: Final = 0.5  # by then a switch that was begun shows in the lead
 
 
 class SwitchTimedOut(SwitchRefused):
-    """A switchover began, but did not finish in time."""
+    """A switchover began, but did not finish in time. It may still take effect."""
+
+
+class _NotSwitchedYet(SwitchTimedOut):
+    """The leader was busy, or has given up its attempt. Another attempt may succeed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,34 +59,78 @@ def switch(
     by: str,
     report: Callable[[str], None] = lambda line: None,
     wait_s: float = WAIT_S,
+    on_switched: Callable[[], None] = lambda: None,
 ) -> SwitchoverResult:
     """Switch over to site `to` without data loss, and wait until a leader serves there.
 
-    Raises `SwitchRefused` with the reason, `ControlError` or `EtcdRequestError`.
+    `on_switched` is called once that site is known to be active, even if none serves in time.
+    Raises `SwitchRefused` with the reason, or `EtcdRequestError`.
     """
     check_site(topology, to)
     began = time.monotonic()
-    before = _leader(topology)
-    if before is None:
-        return _switch_directly_in_etcd(topology, to, by, report, began, wait_s)
-    with suppress(EtcdRequestError):  # the event is best effort
-        why = f"asked {before.node} to switch to site {to}"
-        about = before.epoch, before.commit_index
-        record_event(topology, by, before.site, "switch-asked", why, *about)
+    from_site = next(site.name for site in topology.sites if site.name != to)
+    leader = _leader(topology)
+    after = None
+    if leader is None:
+        _switch_directly_in_etcd(topology, to, by, report)
+    else:
+        with suppress(EtcdRequestError):  # the event is best effort
+            why = f"asked {leader.node} to switch to site {to}"
+            about = leader.epoch, leader.commit_index
+            record_event(topology, by, leader.site, "switch-asked", why, *about)
+        after = _switch_through_leader(topology, leader, to, report, wait_s)
+    on_switched()
+    after = after or await_leader_in(topology, to, wait_s, None)
+    took_ms = _elapsed_ms(began)
+    return SwitchoverResult(from_site, to, after.node, after.epoch, took_ms, direct=leader is None)
+
+
+def _switch_through_leader(
+    topology: Topology, leader: NodeStatus, to: str, report: Callable[[str], None], wait_s: float
+) -> NodeStatus | None:
+    """Ask until site `to` is active. Return its leader, or None if only etcd shows it so far."""
+    attempts = Attempts()
+    is_in_doubt = False
+    while True:
+        try:
+            _ask_leader(topology, leader, to, report)
+            is_in_doubt = True
+            return await_leader_in(topology, to, wait_s, leader)
+        except SwitchRefused as problem:
+            if not (is_in_doubt or isinstance(problem, _NotSwitchedYet)):
+                raise
+            may_succeed = isinstance(problem, _NotSwitchedYet)
+            is_repeated = may_succeed and attempts.wait_for_next(problem.reason)
+            # This also waits for etcd, without which another attempt would only hold up payments.
+            if _is_active(topology, to):
+                return None
+            if not is_repeated:
+                raise SwitchTimedOut(problem.reason) from problem
+        leader = _leader(topology) or leader
+
+
+def _ask_leader(
+    topology: Topology, leader: NodeStatus, to: str, report: Callable[[str], None]
+) -> None:
+    """Request the switchover once. Raises `SwitchRefused` if it has certainly not begun."""
+    patience.begin_change()
     try:
-        with Control(topology.control_endpoints[before.node]) as control:
+        with Control(topology.control_endpoints[leader.node]) as control:
             begun = control.switch_site(to)
     except ControlError as problem:
         # It may have begun; what becomes of it shows in who leads where.
-        report(f"{before.node} did not confirm the switchover: {problem}")
-    else:
-        if not begun.started:
-            raise SwitchRefused(f"{before.node} rejected the switchover: {begun.reason}")
-        report(f"{before.node} is draining; site {to} will take over")
-    after = await_leader_in(topology, to, wait_s, before)
-    return SwitchoverResult(
-        before.active_site, to, after.node, after.epoch, _elapsed_ms(began), direct=False
-    )
+        report(f"{leader.node} did not confirm the switchover: {problem}")
+        return
+    if not begun.started:
+        error = _NotSwitchedYet if was_busy(topology, leader) else SwitchRefused
+        raise error(f"{leader.node} rejected the switchover: {begun.reason}")
+    report(f"{leader.node} is draining; site {to} will take over")
+
+
+def _is_active(topology: Topology, site: str) -> bool:
+    """Whether etcd records `site` as the active one. Raises `EtcdRequestError`."""
+    configuration = cluster_status.read(topology).configuration
+    return configuration is not None and configuration.active_site == site
 
 
 def preview(status: cluster_status.ClusterStatus, to: str) -> str:
@@ -110,7 +158,8 @@ def await_leader_in(
 ) -> NodeStatus:
     """Wait until `site` is the active site and has a serving leader.
 
-    Raises `SwitchRefused` if the leader of `before` goes on instead, or nobody serves in time.
+    Raises `SwitchTimedOut` if nobody serves in time. If the leader `before` was asked to switch
+    over, it also does so as soon as the other site serves again.
     """
     began = time.monotonic()
     while True:
@@ -118,16 +167,9 @@ def await_leader_in(
         waited_s = time.monotonic() - began
         if now is not None and now.site == site and now.active_site == site:
             return now
-        if (
-            before is not None
-            and now is not None
-            and (now.node, now.epoch) == (before.node, before.epoch)
-            and not now.manoeuvre
-            and waited_s > _ABORT_GRACE_S
-        ):
-            error = SwitchRefused if now.reason else SwitchTimedOut
-            raise error(
-                f"the switchover was aborted, {now.node} still leads in site {now.active_site}: "
+        if before and now and not now.manoeuvre and waited_s > _ABORT_GRACE_S:
+            raise _NotSwitchedYet(
+                f"the switchover has not finished, and {now.node} leads in site {now.active_site}: "
                 f"{now.reason or 'it took too long'}"
             )
         if waited_s > wait_s:
@@ -140,13 +182,8 @@ def await_leader_in(
 
 
 def _switch_directly_in_etcd(
-    topology: Topology,
-    to: str,
-    by: str,
-    report: Callable[[str], None],
-    began: float,
-    wait_s: float,
-) -> SwitchoverResult:
+    topology: Topology, to: str, by: str, report: Callable[[str], None]
+) -> None:
     """Write a site switchover directly to etcd, because no leader is reachable."""
     report("no leader is reachable: writing the switchover to etcd directly")
     why = f"{by} asked for it, and no leader answered"
@@ -158,19 +195,19 @@ def _switch_directly_in_etcd(
             ),
         )
     except SwitchRefused as problem:
+        if _is_active(topology, to):  # by an earlier command, or by a coordinator
+            report(f"site {to} is already active; waiting for its leader")
+            return
         raise SwitchRefused(
             f"{problem.reason} (no leader is reachable; as a last resort, --allow-data-loss "
             f"shows what would be lost)"
         ) from problem
     report(f"site {to} is active since revision {made.revision}; waiting for its leader")
-    after = await_leader_in(topology, to, wait_s, None)
-    old = next((name for name in sorted(made.configuration.in_sync) if name != to), "")
-    return SwitchoverResult(old, to, after.node, after.epoch, _elapsed_ms(began), direct=True)
 
 
 def _leader(topology: Topology) -> NodeStatus | None:
     """Returns the cluster's leader. Retries briefly, because there is none during a handover."""
-    return Clock().wait(lambda: leader_of(_statuses(topology)), LEADER_GRACE_S, _POLL_INTERVAL_S)
+    return await_leader(topology, LEADER_GRACE_S)
 
 
 def _statuses(topology: Topology) -> dict[str, NodeStatus | None]:

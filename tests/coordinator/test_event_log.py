@@ -11,7 +11,7 @@ import pytest
 from coordinator import event_log
 from coordinator.etcd.client import EtcdClient
 from coordinator.event_log import EVENTS_KEPT, WAITING_MAX, EventRecorder, read_events, write_event
-from coordinator.keyvalue import OutcomeUnknown, Put
+from coordinator.keyvalue import Put
 from coordinator.records import EventRecord
 from coordinator.runtime.clocks import wall_ms
 from tests.coordinator.conftest import PATIENCE_S, SessionHarness
@@ -115,23 +115,3 @@ async def test_reading_the_cluster_event_log_skips_an_invalid_record(world: Sess
     await world.etcd_client.put(world.keys.events + "00000000000001.n.1", b"{")
     await write_event(world.etcd_client, world.cluster, an_event(2))
     assert await read_events(world.etcd_client, world.cluster) == [an_event(2)]
-
-
-async def test_cluster_event_write_with_unknown_outcome_is_retried_without_a_duplicate(
-    world: SessionHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    asked: list[str] = []
-    put = world.etcd_client.put
-
-    async def deaf(key: str, value: bytes, lease: int = 0) -> int:
-        """Write the key to etcd, but report the first write's outcome as unknown."""
-        asked.append(key)
-        await put(key, value, lease)
-        if len(asked) == 1:
-            raise OutcomeUnknown("the answer was lost")
-        return 0
-
-    monkeypatch.setattr(world.etcd_client, "put", deaf)
-    await write_event(world.etcd_client, world.cluster, an_event(1))
-    assert len(asked) == 2
-    assert await read_events(world.etcd_client, world.cluster) == [an_event(1)]

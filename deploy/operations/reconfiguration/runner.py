@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from coordinator.keyvalue import Delete, Get, KeyValue, Put, Unchanged
 from coordinator.records import Keys
 from coordinator.runtime.settings import dump
-from deploy.clusters import ClusterError, etcd_client, etcd_health
+from deploy.clusters import ClusterError, etcd_client, etcd_health, patience
 from deploy.clusters.cluster_status import ClusterStatus, with_etcd
 from deploy.operations.cutover import Cutover
 from deploy.operations.reconfiguration import safety
@@ -111,11 +111,11 @@ class Reconfiguration:
         if self._read_etcd_key(self._keys.drill):
             _refuse(["a drill is running: wait for it, or run `kessai drill stop`"])
         if self.unfinished is None:
-            etcd = etcd_client.admin(plan.old)
+            members = patience.repeat(etcd_client.admin(plan.old).members) if plan.old.etcd else {}
             _refuse(
                 f"--topology is not the running one: etcd has no member at {each.peers}"
                 for each in plan.old.etcd
-                if etcd.member(each.peers) is None
+                if each.peers not in members
             )
         if plan.new.secured and not has_ca_key(Path(plan.new.tls)):
             require_usable(Path(plan.new.tls), plan.new)
@@ -133,20 +133,15 @@ class Reconfiguration:
 
     def _read_etcd_key(self, key: str) -> KeyValue | None:
         """Fetch one key from etcd; None if it does not exist."""
-        return with_etcd(self._patient, lambda etcd: etcd.transact((), [Get(key)])).found.get(key)
+        return with_etcd(self._topology, lambda etcd: etcd.transact((), [Get(key)])).found.get(key)
 
     def _write(self, write: Put | Delete) -> None:
         """Compare-and-swap the progress record in etcd. Fails if another command took over."""
         guard = Unchanged(write.key, self._revision)
-        outcome = with_etcd(self._patient, lambda etcd: etcd.transact([guard], [write]))
+        outcome = with_etcd(self._topology, lambda etcd: etcd.transact([guard], [write]))
         if not outcome.succeeded:
             raise ClusterError("another command has taken over the change")
         self._revision = outcome.revision
-
-    @property
-    def _patient(self) -> Topology:
-        """A copy of the topology whose etcd request timeout is raised to at least 10 s."""
-        return etcd_client.extend_deadline(self._topology, 10_000)
 
 
 def _with_local_paths(plan: Plan, own: Topology) -> Plan:

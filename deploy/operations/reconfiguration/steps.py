@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from coordinator.etcd.admin import EtcdAdmin
-from coordinator.keyvalue import Unavailable
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, patience
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import Control, ControlError
 from deploy.clusters.waiting import wait_for_process
@@ -144,22 +143,17 @@ class StepRunner:
         topology = self.cluster.topology
         peers = next(each.peers for each in topology.etcd if each.name == name)
         others = [each.client for each in topology.etcd if each.name != name]
-
-        def attempt() -> str:
-            """Try the etcd membership change once; return the error message, or an empty string."""
-            try:
-                change(EtcdAdmin(others, topology.credentials()), peers)
-            except Unavailable as problem:  # also for 5 s after the previous change
-                return str(problem)
-            return ""
-
-        self._await(attempt)
+        # etcd is also unavailable for this for 5 s after the previous change.
+        with patience.patiently(self.timeout_s):
+            patience.repeat(lambda: change(EtcdAdmin(others, topology.credentials()), peers))
 
     def _start(self, name: str) -> None:
         """Start a process, and wait until it is ready."""
         cluster = self.cluster
         # A coordinator's last report outlives it, and says nothing about the new process.
-        earlier = [report for report in fresh(cluster.view()) if report.source == name]
+        earlier = []
+        if any(each.name == name for each in cluster.topology.coordinators):
+            earlier = [report for report in fresh(cluster.view()) if report.source == name]
         cluster.start([name], wait_s=self.timeout_s)
 
         def obstacle() -> str:

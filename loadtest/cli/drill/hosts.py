@@ -9,7 +9,8 @@ from dataclasses import asdict
 import click
 
 from coordinator.runtime.installation import doc_path
-from deploy.cli.actions import operator, record_action
+from deploy.cli.actions import operator, record_action, record_result
+from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import TOPOLOGY_VARIABLE, cli_errors, cluster_of, topology_option
 from deploy.clusters.interface import NotAble
@@ -156,12 +157,13 @@ def _hosts_of(topology: Topology) -> SshCluster:
 @click.command()
 @topology_option
 @json_option
+@changes_cluster(check_with="status")
 def stop(topology: Topology, as_json: bool) -> None:
     """Stop a drill on the cluster's hosts and repair its faults."""
     with cli_errors(), _hosts_of(topology) as cluster:
         owner, repaired = stop_drill(cluster)
     if owner or repaired:
-        record_action(topology, "drill-stopped", owner or f"repaired {', '.join(repaired)}")
+        record_result(topology, "drill-stopped", owner or f"repaired {', '.join(repaired)}")
     print_result(
         as_json,
         {"stopped": owner, "repaired": repaired},

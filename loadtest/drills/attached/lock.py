@@ -11,6 +11,7 @@ import datetime
 import math
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from coordinator.keyvalue import (
@@ -18,7 +19,7 @@ from coordinator.keyvalue import (
     EtcdRequestError,
     Get,
     KeyValue,
-    KeyValueStore,
+    KeyValueRequests,
     LeaseGone,
     Put,
     Unchanged,
@@ -26,6 +27,7 @@ from coordinator.keyvalue import (
 from coordinator.records import Keys
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import with_etcd
+from deploy.clusters.patience import patiently
 from deploy.topology import Topology
 from kessai_wire.values import JST
 
@@ -40,7 +42,9 @@ class DrillLock:
         self._key = Keys(topology.cluster).drill
         self._blockers = (self._key, Keys(topology.cluster).reconfiguration)
         self._lease = 0
+        self._broken_owner: str | None = None
 
+    @patiently()
     def require_free(self) -> None:
         """Raise `ClusterError` if another drill or a reconfiguration is in progress.
 
@@ -49,6 +53,7 @@ class DrillLock:
         reads = list(map(Get, self._blockers))
         self._refuse_if(with_etcd(self._topology, lambda etcd: etcd.transact((), reads)).found)
 
+    @patiently()
     def acquire(self, owner: str, ttl_s: float) -> None:
         """Take the drill lock in etcd for `ttl_s` seconds.
 
@@ -57,7 +62,7 @@ class DrillLock:
         expires = datetime.datetime.now(JST) + datetime.timedelta(seconds=ttl_s)
         value = f"{owner}, locked until about {expires:%Y-%m-%d %H:%M:%S} JST".encode()
 
-        async def put(etcd: KeyValueStore) -> Mapping[str, KeyValue]:
+        async def put(etcd: KeyValueRequests) -> Mapping[str, KeyValue]:
             """Try to write the lock key to etcd; return the existing keys that prevented it."""
             self._lease, _ = await etcd.grant(math.ceil(ttl_s))
             outcome = await etcd.transact(
@@ -88,11 +93,12 @@ class DrillLock:
 
     def force_release(self) -> str | None:
         """Delete the drill lock from etcd, and return its owner, or None if it was free."""
-        operations = (Get(self._key), Delete(self._key))
-        found = with_etcd(self._topology, lambda etcd: etcd.transact((), operations)).found
-        return _owner(found[self._key]) if found else None
+        while held := with_etcd(self._topology, self._read):
+            self._broken_owner = _owner(held)  # kept for the next call, if the answer is lost
+            with_etcd(self._topology, partial(_delete, held))
+        return self._broken_owner
 
-    async def _read(self, etcd: KeyValueStore) -> KeyValue | None:
+    async def _read(self, etcd: KeyValueRequests) -> KeyValue | None:
         """Return the lock's etcd entry, or None if it is free."""
         return (await etcd.transact((), [Get(self._key)])).found.get(self._key)
 
@@ -107,6 +113,11 @@ class DrillLock:
             raise ClusterError(
                 f"{self._topology.cluster} has an unfinished change: complete `kessai reconfigure`"
             )
+
+
+async def _delete(held: KeyValue, etcd: KeyValueRequests) -> None:
+    """Delete this lock, and never that of a later drill."""
+    await etcd.transact([Unchanged(held.key, held.mod_revision)], [Delete(held.key)])
 
 
 def _owner(held: KeyValue) -> str:

@@ -10,7 +10,7 @@ import msgspec
 
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls.connections import CertificateError
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, patience
 from deploy.hosts.cluster import SshCluster
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.preflight import require_ready
@@ -108,16 +108,11 @@ class AttachedDrillRunner(KessaiDrillRunner):
 
     def _unlock(self) -> None:
         """Release the drill lock, unless a host may still have a fault."""
-
-        def try_release() -> bool:
-            """Try once to release the drill lock, and return whether that succeeded."""
-            with suppress(EtcdRequestError):
+        if not self._unrepaired:
+            with suppress(EtcdRequestError), patience.patiently(_ETCD_RETURNS_WITHIN_S):
                 self._lock.release()
-                return True
-            return False
-
-        if self._unrepaired or not self._hosts.wait(try_release, _ETCD_RETURNS_WITHIN_S, 1.0):
-            self._reporter.log("the drill lock stays until it expires, or `kessai drill stop`")
+                return
+        self._reporter.log("the drill lock stays until it expires, or `kessai drill stop`")
 
 
 def stop_drill(cluster: SshCluster) -> tuple[str | None, dict[str, list[str]]]:
@@ -125,23 +120,16 @@ def stop_drill(cluster: SshCluster) -> tuple[str | None, dict[str, list[str]]]:
 
     The repair does not depend on etcd, which may be the drill's target. Raises `ClusterError`.
     """
-    lock, owner, error = DrillLock(cluster.topology), None, ""
-
-    def try_unlock() -> bool:
-        """Try once to break the drill lock, and return whether that succeeded."""
-        nonlocal owner, error
-        try:
-            owner, error = lock.force_release(), ""
-        except (CertificateError, EtcdRequestError) as problem:
-            error = f"the hosts are repaired, but a drill may still hold the lock: {problem}"
-        return not error
-
-    try_unlock()
+    lock = DrillLock(cluster.topology)
+    patience.begin_change()
+    with suppress(CertificateError, EtcdRequestError), patience.patiently(0):
+        lock.force_release()  # first, so that the drill injects no further fault
     try:
         repaired = cluster.repair()
     finally:
-        if error:
-            cluster.wait(try_unlock, _ETCD_RETURNS_WITHIN_S, 1.0)
-    if error:
-        raise ClusterError(error)
+        try:
+            with patience.patiently(_ETCD_RETURNS_WITHIN_S):
+                owner = lock.force_release()
+        except (CertificateError, EtcdRequestError) as problem:
+            raise ClusterError(f"a drill may still hold the lock: {problem}") from problem
     return owner, repaired

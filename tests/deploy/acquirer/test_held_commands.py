@@ -63,7 +63,7 @@ def run(call, monkeypatch):
     """Return a function that runs a subcommand, and checks its exit status."""
     monkeypatch.setattr("deploy.cli.options._local_topology", lambda: find("renewed-acquirers"))
     monkeypatch.setattr("deploy.cli.options.with_certificates", lambda topology, _: topology)
-    monkeypatch.setattr("deploy.cli.actions.record_action", lambda *_: None)
+    monkeypatch.setattr("deploy.cli.actions.record_result", lambda *_: None)
     monkeypatch.setattr("deploy.cli.actions.operator", lambda: "night@desk")
 
     def run(*words, status=0):

@@ -106,7 +106,7 @@ class Cluster(Ageing):
 
     def set_policy(self, days=35, url=None, options=("--yes", "--json")):
         url = url or self.harness.url
-        with patch("deploy.cli.backup_archive.record_action", self.record_action):
+        with patch("deploy.cli.backup_archive.record_result", self.record_action):
             return kessai("backup", "archive", "set", url, "-t", self.topology_file(days), *options)
 
     def alarms(self):

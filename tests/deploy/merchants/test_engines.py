@@ -42,7 +42,7 @@ async def test_merchant_registry_is_previewed_applied_exported_and_enforced(
 ):
     """Merchant list changes made with the CLI decide whether a terminal's payments are approved."""
     monkeypatch.setattr("deploy.local.started.default_topology", lambda _: harness.topology)
-    monkeypatch.setattr("deploy.cli.merchants.record_action", lambda *_: None)
+    monkeypatch.setattr("deploy.cli.merchants.record_result", lambda *_: None)
     monkeypatch.setattr("deploy.cli.merchants._READ_TIMEOUT_S", LIMIT_S)
     desk = LedgerHarness()
 

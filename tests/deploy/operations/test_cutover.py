@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from coordinator.etcd.external import ExternalEtcd
 from deploy.cli.windows import line
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, ClusterNotReady
 from deploy.japan_time import local
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
@@ -133,7 +133,7 @@ class InMemoryRunner(CutoverRunner):
     def _read(self) -> tuple[Cutover | None, int]:
         return self.records[-1], len(self.records)
 
-    def _write(self, cutover: Cutover, revision: int) -> int:
+    def _write(self, cutover: Cutover, revision: int, event: str = "") -> int:
         if revision != len(self.records):
             raise ClusterError("somebody else")
         self.records.append(cutover)
@@ -178,6 +178,29 @@ def test_interrupted_cutover_step_needs_an_override_to_be_resumed_by_another_ope
         other.next()
     assert other.next(instead=True).step is Step.COPY
     assert (records[-1].begun, records[-1].next) == ("", Step.FOLLOW)
+
+
+def test_named_step_runs_only_if_it_is_next(night: Window) -> None:
+    records = [cutover_before(night, Step.VERIFY)]
+    runner = InMemoryRunner(records, "mori", night.start_ms)
+    with pytest.raises(ClusterError, match="is verify, not observe"):
+        runner.next(expected=Step.OBSERVE)
+    assert len(records) == 1
+    first = runner.next(expected=Step.VERIFY)
+    assert runner.next(expected=Step.VERIFY) == first
+    assert (records[-1].next, runner.ordered) == (Step.OBSERVE, [night])
+
+
+@pytest.mark.parametrize(("error", "is_open"), [(ClusterNotReady, True), (ClusterError, False)])
+def test_failed_rollback_stays_open_only_if_its_switchover_may_take_effect(
+    night: Window, error: type[ClusterError], is_open: bool
+) -> None:
+    records = [cutover_before(night, Step.VERIFY)]
+    runner = InMemoryRunner(records, "mori", night.start_ms)
+    runner._switch = Mock(side_effect=error("no switchover"))
+    with pytest.raises(error):
+        runner.back()
+    assert records[-1].returning == is_open
 
 
 def test_completing_a_cutover_needs_a_second_operator(night: Window) -> None:

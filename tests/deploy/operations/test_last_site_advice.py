@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec import structs
 
+from coordinator.keyvalue import Unavailable
 from coordinator.records import LastSiteRecord
 from coordinator.superseded import REVISION_JUMP
 from deploy.cli import view
@@ -80,6 +81,19 @@ def test_disk_with_unlisted_payments_is_rejoined_and_not_replaced(disk_id, monke
     monkeypatch.setattr(new_disk, "fetch_status", lambda _: cluster)
     with pytest.raises(ClusterError, match="site rejoin"):
         new_disk.check_discardable(cluster, "b1", force=False, election_wait_s=0)
+
+
+def test_new_disk_needs_etcd_only_after_a_takeover(monkeypatch):
+    def check(epoch):
+        known = after_takeover(b1=None)
+        nodes = {name: node and replace(node, epoch=epoch) for name, node in known.statuses.items()}
+        cluster = replace(known, statuses=nodes, records=None)
+        monkeypatch.setattr(new_disk, "fetch_status", lambda _: cluster)
+        new_disk.check_discardable(cluster, "b1", force=False, election_wait_s=0)
+
+    check(epoch=5)
+    with pytest.raises(Unavailable):
+        check(epoch=REVISION_JUMP + 5)
 
 
 def test_new_disk_stays_the_remedy_where_nothing_is_left_to_list():

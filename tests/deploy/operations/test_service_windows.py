@@ -98,7 +98,7 @@ class FakeLeader:
 def leader(monkeypatch):
     fake = FakeLeader()
     monkeypatch.setattr(cli, "connect_to_leader", lambda *_: nullcontext(fake))
-    monkeypatch.setattr(cli, "record_action", lambda *_: None)
+    monkeypatch.setattr(cli, "record_result", lambda *_: None)
     return fake
 
 

@@ -67,7 +67,7 @@ def test_planned_site_switchover_is_requested_from_the_leader(
             "a set change is on its way",
             "a1 rejected the switchover: a set change is on its way",
         ),
-        (True, "called off: b1 did not catch up", "aborted, a1 still leads in site a: called off"),
+        (True, "called off: b1 did not catch up", "a1 leads in site a: called off"),
     ],
 )
 def test_switchover_rejected_or_aborted_by_the_leader_reports_the_reason(

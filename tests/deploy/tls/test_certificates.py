@@ -168,7 +168,10 @@ def test_certificate_check_fails_on_an_empty_directory_and_on_an_expiring_ca(
     assert "trusts a CA that expires" in cli("check", status=1)
 
 
-def test_certificate_renewal_changes_no_file_if_the_revocation_list_is_unavailable(cli, tmp_path):
+def test_certificate_renewal_changes_no_file_if_the_revocation_list_is_unavailable(
+    cli, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("deploy.clusters.patience.TIMEOUT_S", 0.01)
     before = pki.snapshot(tmp_path / "tls")
     assert "--offline" in cli("renew", status=1)
     assert pki.snapshot(tmp_path / "tls") == before

@@ -1,0 +1,73 @@
+"""Gives a command that changes a cluster its patience, and says what an early end has left."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any, Final
+
+import click
+import grpc
+
+from coordinator.keyvalue import OutcomeUnknown, Unavailable
+from deploy.cli.options import given_option
+from deploy.clusters import ClusterNotReady, patience
+from deploy.clusters.node_client import ControlError
+from deploy.clusters.patience import Effect, Patience
+from deploy.operations.site_switch import SwitchTimedOut
+
+_UNANSWERED: Final = (
+    Unavailable,
+    OutcomeUnknown,
+    ControlError,
+    grpc.RpcError,
+    ClusterNotReady,
+    SwitchTimedOut,
+)
+"""After these errors, the operator cannot tell what has happened. Any other says so itself."""
+
+_Callback = Callable[..., None]
+
+
+def changes_cluster(check_with: str) -> Callable[[_Callback], _Callback]:
+    """Decorate a command's function. `check_with` is the command that shows its effect."""
+
+    def decorate(callback: _Callback) -> _Callback:
+        @wraps(callback)
+        def run(*arguments: Any, **params: Any) -> None:
+            with patience.patiently(report=partial(click.echo, err=True)) as command:
+                try:
+                    callback(*arguments, **params)
+                except (KeyboardInterrupt, click.Abort):
+                    answer = _describe_effect(command, check_with, params)
+                    click.echo(f"\n{answer}", err=True)
+                    raise click.Abort(answer) from None
+                except click.ClickException as problem:
+                    if command.effect is Effect.DONE or command.silent_s or _is_unanswered(problem):
+                        answer = _describe_effect(command, check_with, params)
+                        problem.message += f"\n{answer}"  # type: ignore[misc]  # keeps its status
+                    raise
+
+        return run
+
+    return decorate
+
+
+def _is_unanswered(problem: BaseException | None) -> bool:
+    """Whether an error goes back to a request without an answer, or to a wait that ran out."""
+    while problem is not None and not isinstance(problem, _UNANSWERED):
+        problem = problem.__cause__
+    return problem is not None
+
+
+def _describe_effect(command: Patience, check_with: str, params: dict[str, Any]) -> str:
+    """Return one of the three answers that docs/cli.md explains."""
+    if command.effect is Effect.NONE:
+        return "Nothing was changed."
+    if command.effect is Effect.DONE:
+        return f"The change was made. {command.remark}".rstrip()
+    option = given_option(params["topology"]) if params.get("topology") else ""
+    return (
+        "The change may have been made, or may still take effect: "
+        f"check `kessai {check_with}{option}`."
+    )
