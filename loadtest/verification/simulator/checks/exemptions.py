@@ -14,8 +14,8 @@ from coordinator.monitor.settings import Mode
 from loadtest.verification.simulator.checks import sufficiency
 from loadtest.verification.simulator.events import EventKind, Observation, SimEvent
 from loadtest.verification.simulator.network import LinkProfile
+from loadtest.verification.simulator.plan import ETCD
 from loadtest.verification.simulator.world import World, disks
-from node.replication.leader import Leader
 
 HEALTHY_LINK: Final = LinkProfile()
 
@@ -36,12 +36,20 @@ class Exemption(StrEnum):
     SLOW_MEMBER = "commits go on, but wait for a slow or lossy member"
 
 
-def read_cluster_state(world: World) -> sufficiency.ClusterState | None:
-    """Read the facts that L1 depends on from etcd and the disks; None without a configuration."""
+def read_cluster_state(
+    world: World, *, counts_corrupted: bool = False
+) -> sufficiency.ClusterState | None:
+    """Read the facts that L1 depends on from etcd and the disks; None without a configuration.
+
+    A disk that was ever corrupted may fail at any time, and is left out unless `counts_corrupted`.
+    """
     configuration = world.etcd.configuration
     if configuration is None:
         return None
-    usable = disks(world) - configuration.given_up
+    usable = disks(world)
+    if counts_corrupted:
+        usable |= {node.disk.replica for node in world.nodes.values() if node.up}
+    usable -= configuration.given_up
     sites = {
         site: sufficiency.SiteState(
             frozenset(each.node for each in usable if each.node in world.setup.sites[site]),
@@ -174,7 +182,9 @@ class ExemptionJudge:
             for name in self.find_slow_nodes()
             if self._is_faulty(name) or not self._slow_sites.get(world.setup.nodes[name])
         }
-        needs_slow = sufficiency.needs_slow_member(cluster, self.healthy, slow, world.leader())
+        # Damage that was pruned before anything read it leaves a working member.
+        running = read_cluster_state(world, counts_corrupted=True) or cluster
+        needs_slow = sufficiency.needs_slow_member(running, self.healthy, slow, world.leader())
         if not (self._is_sufficient and (needs_slow or self._needs_evicted_member(cluster, slow))):
             self._waiting_since = None
             return False
@@ -185,21 +195,21 @@ class ExemptionJudge:
         return world.timeline.now - self._waiting_since >= _SLOW_MEMBER_MS
 
     def _needs_evicted_member(self, cluster: sufficiency.ClusterState, slow: Set[str]) -> bool:
-        """Whether a faulty leader still waits for a slow node whose eviction etcd has stored.
+        """Whether a leader that etcd cannot reach waits for a slow node that it has evicted.
 
-        Until it hears of that, its commits need a majority of the old sets too (S1).
+        Until it hears that etcd has stored the eviction, its commits need the old sets too (S1).
         """
-        for name, node in self._world.nodes.items():
-            role = node.running.replica.role if node.running else None
-            if name in self.healthy or not (isinstance(role, Leader) and role.change):
-                continue
-            if role.change.target != self._world.etcd.configuration:
-                continue
-            for replicas in role.configuration.in_sync.values():
-                old = {replica.node for replica in replicas}
-                evicted = old - cluster.members - self.healthy
-                if evicted & slow and 2 * len(evicted) >= len(old):
-                    return True
+        world = self._world
+        author, former = world.etcd.configured_by, world.etcd.former_configuration
+        is_unaware = (ETCD, author) in world.network.cut
+        is_replaced = world.leader() not in ("", author)  # its key may have expired meanwhile
+        if former is None or not is_unaware or is_replaced:
+            return False
+        for replicas in former.in_sync.values():
+            old = {replica.node for replica in replicas}
+            evicted = old - cluster.members - self.healthy
+            if evicted & slow and 2 * len(evicted) >= len(old):
+                return True
         return False
 
     def _must_leave_active_site(self, cluster: sufficiency.ClusterState) -> bool:

@@ -86,6 +86,7 @@ class SimEtcd:
         self.watches = Watches(timeline, rngs, self.keyspace, lambda: self.profile.watch_ms)
         self._stranded: list[_Request] = []
         self.configuration: Configuration | None = None
+        self.former_configuration: Configuration | None = None
         self.leader: LeaderRecord | None = None
         self.revision = self.epoch = 0
         self.configured_by = ""
@@ -216,7 +217,7 @@ class SimEtcd:
 
     def _on_configuration(self, who: str, now: Configuration, revision: int) -> None:
         """Record a new configuration, and emit an event if the active site changed."""
-        former = self.configuration
+        former = self.former_configuration = self.configuration
         self.configuration, self.revision, self.configured_by = now, revision, who
         if former is not None and former.active_site != now.active_site:
             lossy = bool(now.given_up - former.given_up)

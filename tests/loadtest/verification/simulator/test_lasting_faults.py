@@ -11,7 +11,7 @@ from coordinator.monitor.settings import Mode, Switching
 from deploy.state import PROJECT
 from loadtest.verification.mutants import liveness
 from loadtest.verification.mutants.mutant import applied
-from loadtest.verification.simulator.checks import deadlines, lasting_faults
+from loadtest.verification.simulator.checks import deadlines, exemptions, lasting_faults
 from loadtest.verification.simulator.checks.exemptions import Exemption
 from loadtest.verification.simulator.checks.lasting_faults import LastingFaults
 from loadtest.verification.simulator.checks.sufficiency import (
@@ -27,8 +27,9 @@ from loadtest.verification.simulator.checks.sufficiency import (
 from loadtest.verification.simulator.events import ProtocolPoint
 from loadtest.verification.simulator.faults.generator import FAST_TIMINGS
 from loadtest.verification.simulator.faults.injector import FaultInjector
+from loadtest.verification.simulator.hosts.disk import SimDisk
 from loadtest.verification.simulator.plan import At, Fault, FaultKind, Plan, Setup, Target, Trigger
-from loadtest.verification.simulator.run import run_plan, run_seed
+from loadtest.verification.simulator.run import run_plan
 
 THREE = {"a": ("a1", "a2", "a3")}
 TWO_AND_TWO = {"a": ("a1", "a2"), "b": ("b1", "b2")}
@@ -86,6 +87,7 @@ def run_round(monkeypatch):
         slow_site_ms=0.0,
         is_broken_first=False,
         magnitude=0.0,
+        copies_min=2,
     ):
         chosen = {}
 
@@ -108,7 +110,9 @@ def run_round(monkeypatch):
         monkeypatch.setattr(lasting_faults, "_SLOW_SITE_SHARE", float(slow_site_ms > 0))
         monkeypatch.setattr(lasting_faults, "_SLOW_SITE_SYNC_MS", [slow_site_ms])
         monkeypatch.setattr(lasting_faults, "_EXTRA_MS", 12_000 if slow_site_ms else 0)
-        setup = Setup(sites, 2, FAST_TIMINGS, switching=Switching(mode), terminals=2, rate=8)
+        setup = Setup(
+            sites, copies_min, FAST_TIMINGS, switching=Switching(mode), terminals=2, rate=8
+        )
         setup = replace(setup, safety_ms=3_000, liveness_ms=8_000, lasting_rounds=1)
         return run_plan(Plan(1, "one round", setup, faults))
 
@@ -256,6 +260,18 @@ def test_L3_slow_member_is_an_exemption_only_if_stopping_it_restores_service(
     assert result.violation.invariant == lasting_faults.INVARIANT
 
 
+@soak
+def test_L3_slow_member_counts_although_its_disk_once_had_unnoticed_damage(run_round, monkeypatch):
+    def choose(leader, followers):
+        return [leader, *followers], {"b1": FaultKind.DISK_SLOW}
+
+    monkeypatch.setattr(SimDisk, "corrupt_log", lambda disk, *_: disk._record_corruption("pruned"))
+    monkeypatch.setattr(deadlines, "DEADLINE_MS", 100)
+    damage = Fault(At(2_000), FaultKind.CORRUPT_LOG, Target.STANDBY)
+    result = run_round({**THREE, "b": ("b1",)}, choose, damage, magnitude=100)
+    assert (result.violation, result.exemption) == (None, Exemption.SLOW_MEMBER)
+
+
 @pytest.mark.parametrize(
     ("members", "copies_min", "expected"),
     [("a1 a2 b1 b2", 2, "a b"), ("a1 b1", 2, ""), ("a1 b1", 1, "b")],
@@ -268,9 +284,23 @@ def test_L3_site_must_be_able_to_replace_the_leader_after_a_slow_eviction(
 
 
 @soak
-def test_L3_leader_that_cannot_confirm_an_eviction_waits_for_the_slow_member(monkeypatch):
-    """In this seed, the leader is deaf to etcd, one follower is slow, and the other is deaf."""
-    result = run_seed(12700047)
+def test_L3_leader_that_cannot_confirm_an_eviction_waits_for_the_slow_member(
+    run_round, monkeypatch
+):
+    def choose(leader, followers):
+        slow, deaf = followers
+        faults = {leader: FaultKind.DEAF_TO_ETCD, slow: FaultKind.DISK_SLOW, deaf: FaultKind.DEAF}
+        return ["b1", "b2", "watch-a", "watch-b"], faults
+
+    def run():
+        sites = {**THREE, "b": ("b1", "b2")}
+        options = {"mode": Mode.AUTOMATIC, "is_broken_first": True, "magnitude": 400}
+        return run_round(sites, choose, copies_min=1, **options)
+
+    result = run()
     assert (result.violation, result.exemption) == (None, Exemption.SLOW_MEMBER)
+    with monkeypatch.context() as patch:
+        patch.setattr(exemptions, "ETCD", "a host whose link is not cut")
+        assert run().violation.invariant == lasting_faults.INVARIANT
     monkeypatch.setattr(deadlines, "DEADLINE_MS", 0)  # stopping the slow member must still help
-    assert run_seed(12700047).violation.invariant == lasting_faults.INVARIANT
+    assert run().violation.invariant == lasting_faults.INVARIANT
