@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from coordinator.tls.connections import Role
+from deploy.clusters.interface import Ability
 from deploy.environment import child_environment
 from deploy.local.folder import Folder
 from deploy.local.open import Kind, enter, opened
@@ -24,6 +25,7 @@ from loadtest.bench.rounds import ECHO, Ready, Server, Target
 from loadtest.evidence.events import EventLog
 from loadtest.runs.watch import ClusterObserver, WaitTimeout, replication_gaps
 from loadtest.stress.closed_loop import BenchError
+from node.storage.faults import DiskFault
 from node.storage.recovery import DISK
 
 FRESH_MS: Final = 2000
@@ -58,9 +60,15 @@ def cluster_target(
     log: Callable[[str], None],
     payments: int = 0,
     kind: Kind = Kind.PROCESSES,
+    fsync_ms: int | None = None,
 ) -> Target:
-    """Return a benchmark target that starts a new cluster, optionally preloaded with payments."""
-    options = {}
+    """Return a benchmark target that starts a new cluster, optionally preloaded with payments.
+
+    `fsync_ms` is added to every fsync of its nodes.
+    """
+    options: dict[str, object] = {}
+    if fsync_ms is not None:
+        options["needs"] = [Ability.DISK_FAULTS]
     if payments and topology.postgres:
         from loadtest.bench.database_ledger import fill_cluster  # psycopg is optional
 
@@ -79,6 +87,9 @@ def cluster_target(
                 disks = [root / "data" / node.name / DISK for node in topology.nodes]
                 ledger.fill(disks, payments, archivable=topology.retention is not None)
                 cluster.start()
+            if fsync_ms:
+                for node in topology.nodes:
+                    cluster.set_disk(node.name, DiskFault(slow_sync_ms=fsync_ms))
             yield lambda: _await_ready(cluster)
 
     return Target(name, start)
@@ -103,7 +114,12 @@ def etcd_target(
 
 
 def baseline_target(
-    name: str, checkout: Path, topology: str, rtt_ms: float | None = None, payments: int = 0
+    name: str,
+    checkout: Path,
+    topology: str,
+    rtt_ms: float | None = None,
+    payments: int = 0,
+    fsync_ms: int | None = None,
 ) -> Target:
     """Return a benchmark target for a cluster that another checkout of Kessai runs.
 
@@ -116,14 +132,14 @@ def baseline_target(
         raise BenchError(f"{python} does not exist: run `./kessai --help` in {checkout} first")
     script = Path(__file__).with_name("baseline.py")
     command = [str(python), "-I", str(script), topology]
-    delay = [] if rtt_ms is None else [str(rtt_ms)]
+    delays = ["" if each is None else str(each) for each in (rtt_ms, fsync_ms)]
 
     @contextmanager
     def start() -> Iterator[Ready]:
         """Run a cluster from another Kessai checkout for the duration of the block."""
         with (
             _folder() as root,
-            _child_process(name, [*command, str(root), str(payments), *delay]) as (_, started_s),
+            _child_process(name, [*command, str(root), str(payments), *delays]) as (_, started_s),
         ):
             cluster = ProcessCluster(Folder(root).topology(), root)
             cluster.served_after_s = float(started_s)

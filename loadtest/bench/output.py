@@ -36,6 +36,8 @@ def as_text(results: Results) -> Iterator[str]:
         yield f"Terminals per loaded node: {results.terminals:,}."
     if results.rtt_ms:
         yield f"Round trip between the sites: {results.rtt_ms:g} ms."
+    if results.added_fsync_ms is not None:
+        yield f"Added to every fsync of a node: {results.added_fsync_ms} ms."
     for comparison in results.comparisons:
         yield from _comparison_lines(comparison)
     for name, rounds in results.overload.items():
@@ -75,6 +77,7 @@ def as_json(results: Results) -> dict[str, Any]:
         "served_after_s": results.served_after_s,
         "terminals": results.terminals,
         "rtt_ms": results.rtt_ms,
+        "added_fsync_ms": results.added_fsync_ms,
     }
     rates = {key: document[key] for key in ("comparisons", "idle_cores")}
     return document | {"rates": rates, "catch_up": None}  # the first release's layout

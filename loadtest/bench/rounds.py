@@ -160,6 +160,7 @@ class Results:
     served_after_s: dict[str, list[float]] = field(default_factory=dict)
     terminals: int = 1
     rtt_ms: float = 0.0
+    added_fsync_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

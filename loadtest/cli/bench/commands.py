@@ -145,6 +145,11 @@ _SECONDS: Final = Duration(min_open=True)
     type=Duration("ms", max=1000),
     help="Round-trip time between the sites. Uses network namespaces, and implies --isolate.",
 )
+@click.option(
+    "--fsync-ms",
+    type=Integer(0, 1000),
+    help="Milliseconds added to every fsync of the nodes, as by a drill's slow disk.",
+)
 @click.option("--isolate", is_flag=True, help="Run one cluster at a time, restarting every round.")
 @click.option("--plot", type=OutputFile(), help="Plot latency against throughput as SVG.")
 @json_option
@@ -173,6 +178,7 @@ def bench(
     stage_timing: bool,
     etcd: bool,
     rtt_ms: float | None,
+    fsync_ms: int | None,
     isolate: bool,
     plot: Path | None,
     as_json: bool,
@@ -189,17 +195,7 @@ def bench(
         return
     modes = _MODES if "all" in modes else modes
     _refuse_unused_options(modes)
-    if scale_out and (baseline or _OVERLOAD in modes):
-        raise click.UsageError("--scale-out cannot be combined with --baseline or --mode overload")
-    if stage_timing and (baseline or settled or plain or scale_out or _OVERLOAD in modes):
-        raise click.UsageError(
-            "--stage-timing cannot be combined with --baseline, --settled, --plain, --scale-out "
-            "or --mode overload"
-        )
-    if etcd and (scale_out or {Mode.STREAM, _OVERLOAD} & set(modes)):
-        raise click.UsageError(
-            "--etcd works with --mode unary and --mode rate, without --scale-out"
-        )
+    _refuse_conflicts(modes)
     cases = [
         *(Case(Mode.UNARY, each) for each in in_flight),
         *(Case(Mode.STREAM, each, streams=min(streams, each)) for each in in_flight),
@@ -212,6 +208,8 @@ def bench(
     with cli_errors():
         loaded = [TopologyFile().convert(each, None, None) for each in topologies]
         if any(each.postgres for each in loaded):
+            if fsync_ms is not None:
+                raise click.UsageError("--fsync-ms cannot slow down the disks of PostgreSQL")
             extras.require("postgres")
         if any(each.postgres or each.acquirers for each in loaded):
             terminals = terminals or _MANY_TERMINALS
@@ -223,20 +221,20 @@ def bench(
         if etcd:
             targets += _etcd_targets(_add_plaintext_copies(loaded) if plain else loaded, kind)
         if stage_timing:
-            target_of = partial(clusters.cluster_target, log=_log, kind=kind)
+            target_of = partial(clusters.cluster_target, log=_log, kind=kind, fsync_ms=fsync_ms)
             for name, topology in clusters.named(loaded).items():
                 targets += timing_targets(name, topology, target_of)
         else:
-            targets += _cluster_targets(
-                topologies, loaded, baseline, settled, plain, scale_out, kind
-            )
+            if baseline:
+                targets += _baseline_targets(topologies, loaded, baseline, settled, kind, fsync_ms)
+            targets += _cluster_targets(loaded, settled, plain, scale_out, kind, fsync_ms)
         warn_if_busy()
         # There can be only one virtual network at a time.
         schedule = Schedule(rounds, seconds, warm_up, isolate or kind is Kind.NETNS)
         results = Benchmark(
             targets, cases, overload if _OVERLOAD in modes else None, schedule, _log, terminals or 1
         ).run()
-    results = dataclasses.replace(results, rtt_ms=rtt_ms or 0.0)
+    results = dataclasses.replace(results, rtt_ms=rtt_ms or 0.0, added_fsync_ms=fsync_ms)
     click.echo("\n".join(output.as_text(results)), err=as_json)
     if as_json:
         click.echo(json.dumps(output.as_json(results), indent=2))
@@ -271,6 +269,26 @@ def _refuse_unused_options(modes: Sequence[str]) -> None:
             raise click.UsageError(f"--{name.replace('_', '-')} needs --mode {' or '.join(needed)}")
 
 
+def _refuse_conflicts(modes: Sequence[str]) -> None:
+    """Raise a usage error for options that cannot be combined."""
+    options = click.get_current_context().params
+    baseline, scale_out = options["baseline"], options["scale_out"]
+    if scale_out and (baseline or _OVERLOAD in modes):
+        raise click.UsageError("--scale-out cannot be combined with --baseline or --mode overload")
+    has_variants = baseline or options["settled"] or options["plain"] or scale_out
+    if options["stage_timing"] and (has_variants or _OVERLOAD in modes):
+        raise click.UsageError(
+            "--stage-timing cannot be combined with --baseline, --settled, --plain, --scale-out "
+            "or --mode overload"
+        )
+    if options["etcd"] and (scale_out or {Mode.STREAM, _OVERLOAD} & set(modes)):
+        raise click.UsageError(
+            "--etcd works with --mode unary and --mode rate, without --scale-out"
+        )
+    if options["etcd"] and options["fsync_ms"] is not None:
+        raise click.UsageError("--etcd cannot be combined with --fsync-ms, which would spare etcd")
+
+
 def _with_round_trip(topologies: list[Topology], rtt_ms: float) -> list[Topology]:
     """Set the round-trip time between sites on every two-site topology."""
     if all(len(each.sites) == 1 for each in topologies):
@@ -296,35 +314,40 @@ def _etcd_targets(topologies: list[Topology], kind: Kind) -> Iterator[Target]:
     return (clusters.etcd_target(name, each, _log, kind) for name, each in distinct.items())
 
 
-def _cluster_targets(
+def _baseline_targets(
     sources: Sequence[str],
     topologies: list[Topology],
-    baseline: Path | None,
+    checkout: Path,
+    settled: int | None,
+    kind: Kind,
+    fsync_ms: int | None,
+) -> Iterator[Target]:
+    """Yield each topology as another checkout runs it, also with a preloaded ledger if asked."""
+    for (name, topology), source in zip(clusters.named(topologies).items(), sources, strict=True):
+        rtt_ms = topology.rtt_ms if kind is Kind.NETNS else None
+        for payments in (0, settled) if settled and not topology.postgres else (0,):
+            label = f"{name}, baseline" + (f", {payments:,} payments" if payments else "")
+            yield clusters.baseline_target(label, checkout, source, rtt_ms, payments, fsync_ms)
+
+
+def _cluster_targets(
+    topologies: list[Topology],
     settled: int | None,
     plain: bool,
     scale_out: float | None,
     kind: Kind,
+    fsync_ms: int | None,
 ) -> Iterator[Target]:
-    """Yield every cluster setup to benchmark: each topology, and the variations asked for.
+    """Yield this checkout's clusters: each topology, and the variations asked for.
 
-    The variations are another checkout (`baseline`), no TLS, a preloaded ledger and load spread
-    over several nodes.
+    The variations are no TLS, a preloaded ledger and load spread over several nodes.
     """
-    if baseline:
-        for (name, topology), source in zip(
-            clusters.named(topologies).items(), sources, strict=True
-        ):
-            rtt_ms = topology.rtt_ms if kind is Kind.NETNS else None
-            yield clusters.baseline_target(f"{name}, baseline", baseline, source, rtt_ms)
-            if settled and not topology.postgres:
-                label = f"{name}, baseline, {settled:,} payments"
-                yield clusters.baseline_target(label, baseline, source, rtt_ms, settled)
     if plain:
         topologies = _add_plaintext_copies(topologies)
     for name, topology in clusters.named(topologies).items():
         for payments in (0, settled) if settled else (0,):
             label = f"{name}, {payments:,} payments" if payments else name
-            target = clusters.cluster_target(label, topology, _log, payments, kind)
+            target = clusters.cluster_target(label, topology, _log, payments, kind, fsync_ms)
             yield from scaled_targets(target, topology, scale_out) if scale_out else [target]
 
 

@@ -70,3 +70,17 @@ def test_round_trip_option_delays_etcd_the_cluster_and_its_baseline():
     rounds = json.loads(output.stdout)["comparisons"][0]["rounds"]
     delayed = [name for name, (each,) in rounds.items() if name != "echo" and each["p50_ms"] >= 100]
     assert delayed == ["3 etcd members, 100 ms apart", "6 replicas, baseline", "6 replicas"]
+
+
+@pytest.mark.soak
+def test_fsync_option_delays_the_cluster_and_its_baseline():
+    """A payment needs a commit and then a high-water record."""
+    options = "-t one-site-3node --fsync-ms 50 --mode rate --rate 5 --rounds 1 --seconds 1"
+    command = [sys.executable, PROJECT / "kessai.py", "bench", *options.split(), "--warm-up", "0.5"]
+    output = subprocess.run(
+        [*command, "--baseline", PROJECT, "--json"], stdout=subprocess.PIPE, check=True
+    )
+    result = json.loads(output.stdout)
+    rounds = result["comparisons"][0]["rounds"]
+    delayed = [name for name, (each,) in rounds.items() if name != "echo" and each["p50_ms"] >= 100]
+    assert (delayed, result["added_fsync_ms"]) == (["3 replicas, baseline", "3 replicas"], 50)
