@@ -28,7 +28,7 @@ RECENT_BATCHES: Final = 1024
 class BatchTiming:
     """The stages of one batch, in seconds.
 
-    `fsync_s` and `replication_s` are the parts of commit and apply that were spent waiting for this
+    `fsync_s` and `replication_s` are the parts of the commit that were spent waiting for this
     node's disk and for other nodes. They are None if the engine cannot observe them.
     """
 
@@ -151,15 +151,16 @@ class LogTimer:
             return
         applied = self._clock(), self._fsync_seconds()
         proposed = entry.proposed
-        durable, committed = entry.durable or applied, entry.committed or applied
+        committed = entry.committed or applied
+        # The quorum may not need this node's disk, and then the whole wait was for the others.
+        durable = entry.durable if entry.durable and entry.durable <= committed else proposed
         # While an entry waits only for other nodes, the fsyncs of later entries do not delay it.
         fsync_s = _fsync_between(proposed, durable)
-        fsync_s += _fsync_between(max(durable, committed), applied)
         timing = BatchTiming(
             commit_s=committed[0] - proposed[0],
             apply_s=applied[0] - committed[0],
             fsync_s=fsync_s,
-            replication_s=max(0.0, committed[0] - durable[0]),
+            replication_s=committed[0] - durable[0],
             completed_at=applied[0],
         )
         self._recorder.record_batch(index, commands, timing)

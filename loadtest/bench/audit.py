@@ -14,7 +14,7 @@ import msgspec
 from loadtest.bench import ledger
 from loadtest.bench.rounds import interleave
 from loadtest.runs import preload
-from node.ledger.commands import Command, Receipt, Type, encode_batch, newest_format
+from node.ledger.commands import Command, Type, encode_batch, newest_format
 from node.replication.interface import HaltCause, Write
 from node.replication.log import Entry, chain_hash
 from node.storage import AuditFailed, AuditJob, Store
@@ -113,9 +113,6 @@ class _Replica:
 
     def persisted(self, number: int) -> None:
         """Ignore the store's notification that a write is durable."""
-
-    def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
-        """Ignore the store's notification that an entry is applied."""
 
     def failed(self, reason: str, cause: HaltCause) -> None:
         """Ignore the store's failure notification, because its next call raises the error."""

@@ -135,8 +135,7 @@ _STAGE_OF: Final = {
 class StageMeans:
     """The mean milliseconds per stage of a group of requests; None means not reported.
 
-    The stages add up to `latency_ms`. `fsync_ms` and `replication_ms` are parts of commit and
-    apply.
+    The stages add up to `latency_ms`. `fsync_ms` and `replication_ms` are parts of the commit.
     """
 
     requests: int

@@ -1,7 +1,7 @@
 """Connects the replication state machine to storage, the network, etcd and timers.
 
 It implements the caller's contract in `node/replication/__init__.py`. The store calls back from its
-writer thread; everything else runs on the event loop.
+threads; everything else runs on the event loop, including the applying of committed entries.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ import contextlib
 import sys
 import traceback
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import Executor, Future
-from functools import partial
-from pathlib import Path
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from typing import Protocol
 
 from coordinator.configuration import ReplicaId
 from coordinator.election.session import Session
 from coordinator.runtime.clocks import AwakeClock
+from node.embedded.apply_queue import ApplyQueue
 from node.embedded.log_pruner import LogPruner
-from node.ledger.commands import Receipt
+from node.embedded.snapshots import FetchFile, Snapshots
 from node.replication import Replica
 from node.replication.follower import Follower
 from node.replication.interface import (
@@ -29,16 +29,12 @@ from node.replication.interface import (
     Event,
     HaltCause,
     Input,
-    Install,
     Load,
     Loaded,
     Output,
     Persisted,
     Proposed,
     Received,
-    SnapshotFetched,
-    SnapshotMade,
-    SnapshotMissed,
     StorageFailed,
     Tick,
     Write,
@@ -53,11 +49,10 @@ from node.replication.messages import (
     LinkQuery,
     LinkReport,
     Message,
-    Offer,
     PeerMessage,
     Promise,
 )
-from node.storage import SnapshotFile, Storage, StoreClosed, StoreFailed
+from node.storage import Receipts, Storage, StoreClosed, StoreFailed
 
 URGENT_MS = 20
 """Tick interval while the replica awaits a timeout; otherwise it is one heartbeat."""
@@ -65,26 +60,41 @@ URGENT_MS = 20
 LATE = 1.2
 """Heartbeat intervals after which a follower's next heartbeat is overdue."""
 
-APPLY_BYTES = 32_768
-"""Committed payload that a follower collects at most, and that a leader applies on the loop."""
 
-Progress = Callable[[int, int], None]
-FetchFile = Callable[[str, Offer, Path, Progress], Awaitable[None]]
-"""Downloads a snapshot, reporting received and total bytes. Raises if it is incomplete."""
+class DriverListener(Protocol):
+    """The engine above the driver. All calls come on the event loop."""
 
-Receipts = list[tuple[int, tuple[Receipt, ...]]]
-"""Index and receipts of each entry that was applied."""
+    def on_answer(self, answer: Answer) -> None:
+        """Receive the replica's reply to a proposal, a read or a fence."""
+
+    def before_apply(self) -> None:
+        """Note that committed entries are about to be applied."""
+
+    def on_receipts(self, receipts: Receipts) -> None:
+        """Receive the receipts of applied entries. They may leave: a write quorum has them."""
+
+    def on_abandon(self) -> None:
+        """Note that this leader has stepped down."""
+
+    def on_step(self) -> None:
+        """Note that the role or the indexes may have changed."""
+
+    def on_peer_clock(self, node: str, wall_ms: int) -> None:
+        """Receive a peer's current wall clock."""
+
+    def on_ledger_time(self, append: Append) -> None:
+        """Receive an Append that carries its leader's time."""
 
 
 class Driver:
     """Feeds inputs to a `Replica` and performs the I/O that it requests.
 
-    `send` queues a message for a node, and `readers` runs log reads off the event loop.
-
-    `on_abandon` is called when the leader has stepped down, and `on_step` when the role or the
-    indexes may have changed. `on_clock` gets a peer's name and current wall clock, and
-    `on_ledger_time` each Append that carries its leader's time.
+    `send` queues a message for a node, and `readers` runs log reads off the event loop. `on_event`
+    gets the replica's events, and `on_health` the peers' messages that are not for the replica.
     """
+
+    listener: DriverListener
+    """Must be set before the first input. The engine needs the driver, and so is built later."""
 
     def __init__(
         self,
@@ -97,26 +107,11 @@ class Driver:
         fetch_file: FetchFile,
         readers: Executor,
         on_event: Callable[[Event], None],
-        on_answer: Callable[[Answer], None],
-        on_receipts: Callable[[Receipts], None],
-        on_abandon: Callable[[], None],
-        on_step: Callable[[], None],
-        before_apply: Callable[[], None],
-        on_clock: Callable[[str, int], None],
-        on_ledger_time: Callable[[Append], None],
         on_health: Callable[[str, HealthReport | LinkMessage], None],
     ) -> None:
         self.replica = replica
         self.session = session
         self.snapshots = Snapshots(store, fetch_file, self.process, log)
-        self.on_receipts = on_receipts
-        """Public, so that the simulator can observe the receipts on their way."""
-        self._on_answer = on_answer
-        self._on_abandon = on_abandon
-        self._on_step = on_step
-        self._before_apply = before_apply
-        self._on_clock = on_clock
-        self._on_ledger_time = on_ledger_time
         self._on_health = on_health
         self._store = store
         self._send = send
@@ -125,11 +120,9 @@ class Driver:
         self._readers = readers
         self._append_bytes = replica.state.timings.append_bytes
         self._inbox: deque[Input] = deque()
-        self._reports: deque[Callable[[], None]] = deque()  # from the store's thread, in order
-        self._written = self._persisted = 0  # numbers of the last write queued, and on disk
-        self._unapplied: list[Entry] = []  # committed, but not passed to the store yet
-        self._unapplied_bytes = 0
-        self._apply_due = False
+        self._unapplied = ApplyQueue(self._apply)
+        # Finished writes that the replica hears of only once it has applied up to an index.
+        self._held_reports: deque[tuple[int, Persisted]] = deque()
         self._pruner = LogPruner(replica.state, store, on_event)
         self._busy = False
         self._ticking: asyncio.TimerHandle | None = None
@@ -148,11 +141,16 @@ class Driver:
         if self._ticking is not None:
             self._ticking.cancel()
             self._ticking = None
-        self._apply()
+        self._unapplied.finish()
 
     def now_ms(self) -> float:
         """Return the replica's clock in milliseconds, excluding process pauses."""
         return self._awake.now_ms()
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this is a follower that has received entries faster than it could apply them."""
+        return self._unapplied.is_long and isinstance(self.replica.role, Follower)
 
     def process(self, *inputs: Input) -> None:
         """Step the replica with each input in order, and perform the resulting I/O."""
@@ -164,7 +162,7 @@ class Driver:
             while self._inbox:
                 self._perform(self._step(self._inbox.popleft()))
                 if not self._inbox:
-                    self._on_step()  # may feed more
+                    self.listener.on_step()  # may feed more
         finally:
             self._busy = False
         self._tick_sooner_if_urgent()
@@ -179,14 +177,14 @@ class Driver:
             match message:
                 case Append():
                     if message.ledger_ms:
-                        self._on_ledger_time(message)
+                        self.listener.on_ledger_time(message)
                 case Ack():
                     pass  # as frequent as Appends, so it skips the other tests
                 case HealthReport() | LinkQuery() | LinkReport():
                     self._on_health(sender.node, message)
                     continue
                 case Promise():
-                    self._on_clock(sender.node, message.wall_ms)
+                    self.listener.on_peer_clock(sender.node, message.wall_ms)
             received.append(Received(sender, message))
         if not received:
             return
@@ -221,46 +219,26 @@ class Driver:
         """
         self.process(Proposed(ticket, payload, more=more))
 
-    # -- from the store's thread ----------------------------------------------------------------
-
-    def applied(self, index: int, receipts: Receipts) -> None:
-        """Queue the receipts of newly applied log entries for delivery on the event loop.
-
-        The store has not yet synced the ledger changes to disk.
-
-        Their receipts may leave: the entries are on a write quorum already.
-        """
-        self._reports.append(partial(self._on_applied, index, receipts))
-        # No caller waits on a follower: wake its loop once, when the pending write is durable.
-        if self._persisted >= self._written or not isinstance(self.replica.role, Follower):
-            self._loop.call_soon_threadsafe(self._run_store_callbacks)
+    # -- from the store's threads ---------------------------------------------------------------
 
     def persisted(self, number: int) -> None:
         """Notify the replica that the store's writes up to a sequence number are on disk."""
-        self._persisted = number
-        self._reports.append(partial(self.process, Persisted(number)))
-        self._loop.call_soon_threadsafe(self._run_store_callbacks)
+        self._loop.call_soon_threadsafe(self._on_persisted, number)
 
     def failed(self, reason: str, cause: HaltCause) -> None:
         """Notify the replica that the store has failed permanently."""
-        self._reports.append(partial(self.process, StorageFailed(reason, cause)))
-        self._loop.call_soon_threadsafe(self._run_store_callbacks)
+        self._loop.call_soon_threadsafe(self.process, StorageFailed(reason, cause))
 
-    def _run_store_callbacks(self) -> None:
-        """Process, on the event loop, the notifications queued by the store's thread."""
-        while self._reports:
-            self._reports.popleft()()
-        if self._apply_due and self._persisted >= self._written:
-            self._apply()
-
-    def _on_applied(self, index: int, receipts: Receipts) -> None:
-        """Deliver the receipts of applied entries, then notify the replica."""
-        applied = Applied(index)
-        try:
-            self.on_receipts(receipts)
-        except Exception as problem:
-            self._perform(self._fail(problem, applied))
-        self.process(applied)
+    def _on_persisted(self, number: int) -> None:
+        """Pass a finished write to the replica: at once, or after a follower's present backlog."""
+        self._unapplied.on_persisted(number)
+        if self.is_catching_up:
+            # Writing is faster than applying. If its Acks went ahead, a follower would collect
+            # its whole backlog in memory, and be admitted long before it could take over.
+            self._held_reports.append((self.replica.state.commit, Persisted(number)))
+            self._apply_if_due()
+        else:
+            self.process(Persisted(number))
 
     # -- outputs --------------------------------------------------------------------------------
 
@@ -270,17 +248,16 @@ class Driver:
         for send in out.send:
             self._send(send.node, send.message)
         for write in out.persist:
+            self._unapplied.on_write(write)
             if isinstance(write, Write):
-                self._written = write.number
                 self._store.write(write)
             else:
-                self._apply()
                 self.snapshots.install(write)
-        for entry in out.apply:
-            self._unapplied.append(entry)
-            self._unapplied_bytes += len(entry.payload)
-        if self._unapplied and not self._may_defer_apply():
-            self._apply()
+        if out.abandon:
+            # Before applying: a successor's entries may have the indexes that callers wait for.
+            self.listener.on_abandon()
+        self._unapplied.add(out.apply)
+        self._apply_if_due()
         for load in out.load:
             self._load(load)
         if out.prune:
@@ -289,30 +266,41 @@ class Driver:
             self.snapshots.make(node)
         for node, offer in out.fetch_snapshot:
             self.snapshots.fetch(node, offer)
-        if out.abandon:
-            self._on_abandon()
         for answer in out.responses:
-            self._on_answer(answer)
+            self.listener.on_answer(answer)
         for request in out.etcd_requests:
             self.session.submit(request)
         for event in out.events:
             self._on_event(event)
 
-    def _may_defer_apply(self) -> bool:
-        """Whether this is a follower whose few unapplied entries can wait for the next tick."""
-        return (
-            isinstance(self.replica.role, Follower)
-            and self._ticking is not None
-            and self._unapplied_bytes < APPLY_BYTES
-        )
+    def _apply_if_due(self) -> None:
+        """Start applying, unless this is a follower whose few entries can wait for its next tick.
 
-    def _apply(self) -> None:
-        """Pass the committed entries to the store."""
-        entries, self._unapplied, self._apply_due = self._unapplied, [], False
-        size, self._unapplied_bytes = self._unapplied_bytes, 0
-        is_awaited = isinstance(self.replica.role, Leader) and size < APPLY_BYTES
-        self._before_apply()
-        self._store.apply(entries, inline=is_awaited)
+        No caller waits for a follower's ledger, but the leader waits for its Ack.
+        """
+        is_follower = isinstance(self.replica.role, Follower)
+        if not is_follower or self._unapplied.is_long or self._ticking is None:
+            self._unapplied.run()
+
+    def _apply(self, entries: list[Entry]) -> None:
+        """Apply committed entries, deliver their receipts, and then notify the replica."""
+        applied = Applied(entries[-1].index)
+        self.listener.before_apply()
+        try:
+            receipts = self._store.apply(entries)
+        except StoreClosed:
+            return  # the node is exiting, and applies them again at its next start
+        except StoreFailed as problem:
+            self.process(StorageFailed(str(problem), problem.cause))
+            return
+        try:
+            self.listener.on_receipts(receipts)
+        except Exception as problem:
+            self._perform(self._fail(problem, applied))
+        inputs: list[Input] = [applied]
+        while self._held_reports and self._held_reports[0][0] <= applied.index:
+            inputs.append(self._held_reports.popleft()[1])
+        self.process(*inputs)
 
     def _load(self, load: Load) -> None:
         """Read log entries on a worker thread, and pass them to the replica."""
@@ -336,10 +324,7 @@ class Driver:
         """Tick the replica, run deferred applies and pruning, and schedule the next tick."""
         self._ticking = self._loop.call_later(heartbeats * self._heartbeat_ms / 1000, self._tick)
         self.process(Tick())
-        # The store applies before it writes, so let a pending write and its Ack go first, once.
-        self._apply_due = self._persisted < self._written and not self._apply_due
-        if not self._apply_due:
-            self._apply()
+        self._unapplied.run()
         self._pruner.tick(self._loop.time())
         self.session.set_leading(isinstance(self.replica.role, Leader))
         self.session.set_health_checks(self.replica.has_late_peer(self.now_ms()))
@@ -353,106 +338,3 @@ class Driver:
         if ticking.when() > self._loop.time() + soon_s:
             ticking.cancel()
             self._ticking = self._loop.call_later(soon_s, self._tick)
-
-
-class Snapshots:
-    """Creates, downloads and installs ledger snapshots on the replica's request (M4).
-
-    The store owns the files and `node.transport` transfers them. Event loop only.
-    """
-
-    def __init__(
-        self,
-        store: Storage,
-        fetch_file: FetchFile,
-        feed: Callable[[Input], None],
-        log: Callable[[str, str], None],
-    ) -> None:
-        self._store = store
-        self._fetch_file = fetch_file
-        self._feed = feed
-        self._log = log
-        self._loop = asyncio.get_running_loop()
-        self._task: asyncio.Task[None] | None = None
-        self._waiting: set[str] = set()  # the peers for which a snapshot is being made
-        self.progress_text = ""
-        """The progress of an incoming snapshot for status output; empty when there is none."""
-
-    def make(self, node: str) -> None:
-        """Start creating a snapshot for peer `node`; the replica later receives `SnapshotMade`."""
-
-        def on_snapshot_done(future: Future[SnapshotFile]) -> None:
-            """Pass the finished snapshot to the replica, or log why it failed."""
-            self._waiting.discard(node)
-            problem = future.exception()
-            if problem is not None:
-                self._log("snapshot", f"could not be created for {node}: {problem}")
-                return
-            file = future.result()
-            self._feed(SnapshotMade(node, file.index, file.epoch, file.hash))
-
-        def forward_to_loop(future: Future[SnapshotFile]) -> None:
-            """Move the completion callback from the store's thread to the event loop."""
-            self._loop.call_soon_threadsafe(on_snapshot_done, future)
-
-        try:
-            making = self._store.make_snapshot()
-        except (StoreFailed, StoreClosed) as problem:
-            self._log("snapshot", f"could not be created for {node}: {problem}")
-            return
-        if making.done():
-            on_snapshot_done(making)  # at once, so that no prune passes a reused snapshot
-        elif node not in self._waiting:
-            self._waiting.add(node)
-            making.add_done_callback(forward_to_loop)
-
-    def fetch(self, node: str, offer: Offer) -> None:
-        """Start downloading a snapshot; `SnapshotFetched` or `SnapshotMissed` follows."""
-        if self._task is not None:
-            self._task.cancel()
-        self._task = self._loop.create_task(self._fetch(node, offer))
-
-    def install(self, install: Install) -> None:
-        """Queue the installation of a downloaded snapshot in the store."""
-        try:
-            self._store.install(install, self._download_path(install.offer))
-        except OSError as problem:
-            # The core has numbered this write, so a later completion would confirm it (D2).
-            self._feed(StorageFailed(f"the snapshot's file cannot be found: {problem}"))
-
-    async def stop(self) -> None:
-        """Cancel any download."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-
-    def _download_path(self, offer: Offer) -> Path:
-        """Return the file to which the snapshot that a peer offers is downloaded."""
-        return self._store.snapshot_part(offer.index, offer.hash)
-
-    async def _fetch(self, node: str, offer: Offer) -> None:
-        """Download and verify a snapshot, and report the result to the replica."""
-        subject = f"index {offer.index} from {node}"
-        first: tuple[float, int] | None = None  # a resumed download does not start at 0
-
-        def progress(here: int, total: int) -> None:
-            """Update the download progress shown in the node's status."""
-            nonlocal first
-            now_s = self._loop.time()
-            began_s, began_at = first = first or (now_s, here)
-            self.progress_text = f"{subject}: {here / 1e6:.1f} of {total / 1e6:.1f} MB"
-            if here > began_at:
-                left_s = (total - here) * (now_s - began_s) / (here - began_at)
-                left = f"{left_s:.0f} s" if left_s < 120 else f"{left_s / 60:.0f} min"
-                self.progress_text += f", about {left} left to download"
-
-        try:
-            part = self._download_path(offer)
-            await self._fetch_file(node, offer, part, progress)
-            self.progress_text = f"{subject}: verifying"
-            await asyncio.to_thread(self._store.check_snapshot, part, offer)
-        except Exception as problem:  # report any error, or no later snapshot would be fetched
-            self._feed(SnapshotMissed(offer, str(problem) or repr(problem)))
-        else:
-            self._feed(SnapshotFetched(offer))
-        self.progress_text = ""

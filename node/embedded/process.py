@@ -28,8 +28,8 @@ from node.api.backup import BackupHandler
 from node.api.forwarding import Relay
 from node.audit import export_selection
 from node.embedded.cpu_pressure import CpuPacer
-from node.embedded.driver import Progress
 from node.embedded.peer_addresses import watch_peer_addresses
+from node.embedded.snapshots import Progress
 from node.embedded.status import add_damage
 from node.embedded.wiring import Environment, Wiring
 from node.health.processor import HostProcessor

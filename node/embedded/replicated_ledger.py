@@ -32,7 +32,7 @@ from node.api.shedding import AdmissionQueue
 from node.command_queue import Answer
 from node.embedded.batcher import Batcher
 from node.embedded.cluster_operations import ClusterOperations, not_leader_message
-from node.embedded.driver import Driver, Receipts
+from node.embedded.driver import Driver
 from node.embedded.status import fence_reply, node_status
 from node.engine import (
     RECENT_BATCHES_KEPT,
@@ -59,7 +59,7 @@ from node.replication.leader import Leader
 from node.replication.messages import Append, Promise
 from node.replication.replica import Halted
 from node.stages import LogTimer
-from node.storage import Storage, StoreClosed, StoreFailed
+from node.storage import Receipts, Storage, StoreClosed, StoreFailed
 from node.time_correction import submit_correction
 from node.window_keeper import WindowKeeper
 
@@ -377,7 +377,7 @@ class ReplicatedLedger:
             self.cluster_id = cluster_id
         self.driver.process(event)
 
-    # -- callbacks of the driver ----------------------------------------------------------------
+    # -- the driver's listener ------------------------------------------------------------------
 
     def on_answer(self, answer: core.Answer) -> None:
         """Deliver the replica's reply to the write, read or failover request that awaits it."""
@@ -399,6 +399,10 @@ class ReplicatedLedger:
                     request.set_result(None)
                 else:
                     request.set_exception(OutcomeUnknown(self.leader_endpoint()))
+
+    def before_apply(self) -> None:
+        """End the commit stage of the entries, so that applying them does not count towards it."""
+        self._advance_stage_timer()
 
     def on_receipts(self, receipts: Receipts) -> None:
         """Update statistics and timestamps for applied entries, and complete their commands."""
@@ -429,7 +433,7 @@ class ReplicatedLedger:
         try:
             self.registry = self.registry.refreshed()
             before, self.windows = self.windows, self._store.windows()
-        except StoreClosed:  # a store reports its last entries while it closes
+        except StoreClosed:  # the node is exiting, and another thread has just closed it
             self._serving = False
             return
         self._window_keeper.record_events(self.windows, key, changed=self.windows != before)
@@ -443,6 +447,10 @@ class ReplicatedLedger:
         if not (self._serving and stamps.has_reference):
             return append
         return replace(append, ledger_ms=stamps.peek(), applied_index=self._next_index - 1)
+
+    def on_peer_clock(self, node: str, wall_ms: int) -> None:
+        """Note a peer's wall clock, against which this node checks its own (C3)."""
+        self.batcher.stamps.observe_peer_clock(node, wall_ms)
 
     def on_ledger_time(self, append: Append) -> None:
         """Take the current leader's time as the reference, unless it predates a correction (C3)."""
@@ -469,7 +477,7 @@ class ReplicatedLedger:
         if self._log_timer:
             self._log_timer.clear()
 
-    def advance_stage_timer(self) -> None:
+    def _advance_stage_timer(self) -> None:
         """Report the durable and committed log indexes to the per-stage latency timer, if any."""
         if self._log_timer:
             self._log_timer.advance(self._replica.state.durable_index, self._replica.state.commit)
@@ -501,7 +509,7 @@ class ReplicatedLedger:
             self._no_quorum = ""
             self._accepting = False
             return
-        self.advance_stage_timer()
+        self._advance_stage_timer()
         now = self.driver.now_ms()
         role = replica.role
         if isinstance(role, Leader) and now - self._quorum_checked_at >= QUORUM_CHECK_MS:

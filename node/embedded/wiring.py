@@ -25,10 +25,11 @@ from node.acquirers.front import AcquirerFront
 from node.acquirers.messages import Connection
 from node.embedded.batcher import Batcher
 from node.embedded.cluster_operations import ClusterOperations
-from node.embedded.driver import Driver, FetchFile
+from node.embedded.driver import Driver
 from node.embedded.failover_events import FailoverReporter
 from node.embedded.link_failover import LinkFailover
 from node.embedded.replicated_ledger import ReplicatedLedger
+from node.embedded.snapshots import FetchFile
 from node.engine import Payments
 from node.group_commit import Pacer
 from node.health.monitor import HealthMonitor
@@ -115,6 +116,7 @@ class Wiring:
         self.driver: Driver = self._build_driver()
         self._health: HealthMonitor = self._build_health_monitor()
         self.engine: ReplicatedLedger = self._build_engine()
+        self.driver.listener = self.engine
         self.acquirers: AcquirerFront = self._build_acquirer_front()
         self._link_failover: LinkFailover = self._build_link_failover()
         self.payments: Payments = self.acquirers if settings.acquirers else self.engine
@@ -221,14 +223,6 @@ class Wiring:
             fetch_file=environment.fetch_file,
             readers=environment.readers,
             on_event=FailoverReporter(self._settings.node, self._on_event, environment.steady_ms),
-            on_answer=lambda answer: self.engine.on_answer(answer),
-            on_receipts=lambda receipts: self.engine.on_receipts(receipts),
-            on_abandon=lambda: self.engine.on_abandon(),
-            on_step=lambda: self.engine.on_step(),
-            # An inline apply must not count as commit time.
-            before_apply=lambda: self.engine.advance_stage_timer(),
-            on_clock=self._stamps.observe_peer_clock,
-            on_ledger_time=lambda append: self.engine.on_ledger_time(append),
             on_health=self._on_health_message,
         )
 

@@ -19,13 +19,13 @@ The entry point is `Replica.step(input, now) -> Output`. Rule numbers refer to d
 The caller's contract:
 
 1. Feed inputs one at a time. Perform each Output before the next step, in this order: `send`,
-   `persist` (queue in order), `apply`, `load`, `prune`, `make_snapshot`, `fetch_snapshot`,
-   `abandon`, `responses`, `etcd_requests`, `events`.
+   `persist` (queue in order), `abandon`, `apply`, `load`, `prune`, `make_snapshot`,
+   `fetch_snapshot`, `responses`, `etcd_requests`, `events`.
 2. Send only what is in `send`, which may go out at once. The core withholds promises and
    acknowledgements until `Persisted`.
 3. After each durable transaction, feed `Persisted` with its highest write number, which covers all
-   earlier writes. Report a failed write as `StorageFailed`, once; it is permanent.
-4. Apply entries in order and feed `Applied`. Their receipts may then be returned.
+   earlier writes, and may be delayed. Report a failure as `StorageFailed`; it is permanent.
+4. Apply entries in order and feed `Applied`. Their receipts may be returned before `Persisted`.
 5. On `abandon`, fail every appended but unfinished proposal as "outcome unknown" (T9).
 6. Messages may be lost, duplicated, delayed and reordered, but their sender must be authentic.
 7. Feed `Tick` every heartbeat, and every few milliseconds while `is_urgent`. `now` must be

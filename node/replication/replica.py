@@ -233,7 +233,7 @@ class Replica:
                 if isinstance(role, (Leader, Takeover)):
                     role.on_persisted(now)
             case Applied():
-                state.on_applied(input.index, now)
+                state.on_applied(input.index)
                 if isinstance(role, Leader):
                     role.on_applied(now)
             case Proposed(ticket, payload, more):

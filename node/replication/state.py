@@ -111,7 +111,7 @@ class State(msgspec.Struct):
     - `pruned`: the log on disk may start as late as after this index.
     - `holds`: what the current or last leader wants retained nevertheless (M6).
     - `fetching`, `missed`: the snapshot being downloaded, and consecutive failures (M4).
-    - `disk_done_at`: when the disk last completed work or was idle (T10).
+    - `disk_done_at`: when the disk last completed a write or had none (T10).
     """
 
     identity: Identity
@@ -280,15 +280,15 @@ class State(msgspec.Struct):
         self._release_replies()
 
     def watch_disk(self, now: float) -> None:
-        """Restart the timer that detects a hung disk, if no disk work is outstanding.
+        """Restart the timer that detects a hung disk, if no write is outstanding.
 
         Called on every tick.
         """
-        if self.writes_persisted == self.writes_issued and self.applied == self.apply_requested:
+        if self.writes_persisted == self.writes_issued:
             self.disk_done_at = now
 
     def is_disk_hung(self, now: float) -> bool:
-        """Whether the disk has pending work but completed none within the timeout (T10)."""
+        """Whether the disk has pending writes but completed none within the timeout (T10)."""
         waited_ms = now - self.disk_done_at
         return waited_ms > BUSY_DISK_MS and waited_ms > self.timings.eviction_ms
 
@@ -338,9 +338,8 @@ class State(msgspec.Struct):
         self.out.apply.extend(self.log.between(self.apply_requested + 1, index))
         self.apply_requested = index
 
-    def on_applied(self, index: int, now: float) -> None:
+    def on_applied(self, index: int) -> None:
         """Record the applied index, and trim old entries from memory."""
-        self.disk_done_at = now
         self.applied = max(self.applied, index)
         surplus = self.log.last_index - self.timings.entries_in_memory
         # Half a window at a time, so that trimming costs nothing per entry.

@@ -45,7 +45,7 @@ CHECKPOINT_RETRY_S: Final = 0.05
 class Database:
     """The writer's access to a replica's SQLite database and high-water record.
 
-    Implements `rounds.Disk`. Other connections to `file` must use the same `vfs`.
+    Implements `disk.Disk`. Other connections to `file` must use the same `vfs`.
     """
 
     def __init__(
@@ -58,8 +58,9 @@ class Database:
         self.file = folder / DATABASE
         self.vfs: str | None = None
         self.commits = 0
-        self.syncs = 0
-        self.commit_seconds = 0.0
+        self._transaction_seconds = 0.0
+        # Counted apart from the transactions, because another thread writes the record.
+        self._records, self._record_seconds = 0, 0.0
         self.before_install: Callable[[], None] = lambda: None
         """Called before all rows become others."""
         self._pages = 0  # about as many as the write-ahead log holds
@@ -115,6 +116,16 @@ class Database:
         self.rows = WriteRows(self.connection, self.meta.tallies)
 
     @property
+    def syncs(self) -> int:
+        """The number of synced transactions and high-water records."""
+        return self.commits + self._records
+
+    @property
+    def commit_seconds(self) -> float:
+        """The time that those syncs took."""
+        return self._transaction_seconds + self._record_seconds
+
+    @property
     def mark(self) -> Mark:
         """Return the epoch and log end last saved in the separate file that detects lost writes."""
         return self.high_water.mark
@@ -139,8 +150,8 @@ class Database:
         """
         started = time.perf_counter()
         self.high_water.record_mark(promised, index, chain)
-        self.commit_seconds += time.perf_counter() - started
-        self.syncs += 1
+        self._record_seconds += time.perf_counter() - started
+        self._records += 1
 
     def commit(self, plan: TransactionPlan) -> None:
         """Atomically truncate the log, append entries and replace the meta row."""
@@ -320,9 +331,8 @@ class Database:
     def _record_commit(self, started: float, page_count: int) -> None:
         """Add a finished commit to the commit count, commit time and write-ahead log size."""
         SYNC_DELAY.wait()
-        self.commit_seconds += time.perf_counter() - started
+        self._transaction_seconds += time.perf_counter() - started
         self.commits += 1
-        self.syncs += 1
         self._pages += page_count
 
 

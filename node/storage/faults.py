@@ -130,8 +130,10 @@ class DiskFaults:
     def _current_fault(self) -> DiskFault:
         """Return the injected fault, rereading the fault file at most every `CHECK_MS`."""
         if self._file is not None and time.monotonic() >= self._next_check:
-            self._next_check = time.monotonic() + CHECK_MS / 1000
+            checked_at = time.monotonic()
             self._reload_fault_file(self._file)
+            # Only now, or another thread would skip the check and use the previous fault.
+            self._next_check = checked_at + CHECK_MS / 1000
         return self._fault
 
     def _reload_fault_file(self, file: Path) -> None:

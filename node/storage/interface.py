@@ -26,6 +26,7 @@ from node.replication.log import Entry
 from node.replication.messages import Offer
 from node.storage.audit import AuditReport, audit_ledger
 from node.storage.audit_job import AuditJob
+from node.storage.disk import Listener
 from node.storage.errors import (
     SnapshotFailed,
     SnapshotUnreadable,
@@ -35,12 +36,14 @@ from node.storage.errors import (
     StoreRefused,
     cause_of_read_failure,
     delete_quietly,
+    describe_for_operator,
     describe_read_failure,
     is_shortage,
 )
 from node.storage.export import export_lines
-from node.storage.requests import Apply, Bind, Fail, InstallFile, Prune, ReadAt, Request
-from node.storage.rounds import Listener, WriteScheduler
+from node.storage.live_ledger import Receipts
+from node.storage.requests import Bind, Fail, InstallFile, Prune, ReadAt, Request
+from node.storage.rounds import WriteScheduler
 from node.storage.snapshot import FrozenLedger, SnapshotFile
 from node.storage.space import Space
 from node.storage.views import ViewKind
@@ -53,7 +56,7 @@ class Storage(ABC):
     """Log, ledger and promises of one replica, in files (`Store`) or on a simulated disk.
 
     What is written is queued and done in order, many requests in one commit. Reads may come from
-    any thread and see all that `Listener.applied` reported. After an error (`Listener.failed`)
+    any thread and see all that `apply` has returned. After an error (`Listener.failed`)
     writes are dropped, and all else raises `StoreFailed`; after `close`, `StoreClosed`.
     """
 
@@ -64,6 +67,7 @@ class Storage(ABC):
         """Called on any thread when a damaged snapshot file was deleted."""
         self._file = file
         self._rounds = rounds
+        self._ledger = rounds.ledger
         self._bound = rounds.disk.meta.cluster_id
         self._failure = ""
         self._failure_cause = HaltCause.STORAGE_ERROR
@@ -86,19 +90,23 @@ class Storage(ABC):
         """
         self._enqueue(write)
 
-    def apply(self, entries: Sequence[Entry], *, inline: bool = False) -> None:
-        """Queue the next committed entries to be applied to the ledger.
+    def apply(self, entries: Sequence[Entry]) -> Receipts:
+        """Apply the next committed entries on the calling thread, and return their receipts.
 
-        `Listener.applied` reports them.
-        With `inline`, a store whose writer is idle may apply and report them on the calling thread,
-        which saves two thread switches. It never writes to the disk there.
+        It waits for no write. The entries must have been passed to `write`, and any installation
+        must have been reported. Call it on the thread that calls `write`.
+        Raises `StoreFailed`, after which the store stops, or `StoreClosed`.
         """
-        if entries and not (inline and self._apply_inline(entries)):
-            self._enqueue(Apply(tuple(entries)))
-
-    def _apply_inline(self, entries: Sequence[Entry]) -> bool:
-        """Apply entries on the calling thread if possible, and return whether they were applied."""
-        return False
+        with self._ledger.changing, self._open_rows() as rows:
+            try:
+                results = [self._ledger.apply(entry, rows) for entry in entries]
+            except Exception as problem:
+                reason = describe_for_operator(problem, self._file.parent)
+                raise self._halt(reason, cause_of_read_failure(problem)) from problem
+        # Only now, or the writer would wake up for each entry and compete for the GIL.
+        for _, applied in results:
+            self._enqueue(applied)
+        return [(applied.index, receipts) for receipts, applied in results]
 
     def prune(self, index: int) -> None:
         """Queue the deletion of log entries up to `index`.
@@ -141,7 +149,7 @@ class Storage(ABC):
     @property
     def stamp_ms(self) -> int:
         """The timestamp of the newest applied, non-empty log entry (C3)."""
-        return self._rounds.stamp_ms
+        return self._ledger.stamp_ms
 
     @property
     def prune_stamp_ms(self) -> int:
@@ -157,7 +165,7 @@ class Storage(ABC):
     def fsyncs(self) -> int:
         """Return the number of durable commits since the store started.
 
-        Each may hold many writes and applied entries.
+        Each may hold many writes.
         """
         return self._rounds.disk.commits
 
@@ -168,7 +176,7 @@ class Storage(ABC):
 
     @property
     def fsync_seconds(self) -> float:
-        """The total seconds spent in commits, including the high-water record's syncs."""
+        """The seconds spent in commits plus those in the high-water record's syncs."""
         return self._rounds.disk.commit_seconds
 
     # -- reading ---------------------------------------------------------------------------------
@@ -193,13 +201,13 @@ class Storage(ABC):
 
     def read_interim_totals(self, terminal: str, service: int) -> Interim | Refusal:
         """Return a terminal's totals since its last daily close, unless maintenance blocks it."""
-        rounds = self._rounds
-        with rounds.changing, self._open_rows() as rows:
-            as_of_ms = rounds.stamp_ms
+        ledger = self._ledger
+        with ledger.changing, self._open_rows() as rows:
+            as_of_ms = ledger.stamp_ms
             stopped = interim_refusal(rows, terminal, service, as_of_ms)
             return stopped or Interim(
                 read_interim_totals(rows, terminal, service),
-                rounds.applied,
+                ledger.applied,
                 as_of_ms,
                 read_terminal_owner(rows, terminal),
             )
@@ -381,9 +389,12 @@ class Storage(ABC):
             raise  # about a copy of the ledger
         except (apsw.Error, StoreDamaged, OSError) as problem:
             reason = describe_read_failure(problem, self._file)
-            cause = cause_of_read_failure(problem)
-            self._enqueue(Fail(reason, cause))
-            raise StoreFailed(reason, cause) from problem
+            raise self._halt(reason, cause_of_read_failure(problem)) from problem
+
+    def _halt(self, reason: str, cause: HaltCause) -> StoreFailed:
+        """Make the writer stop the store, and return the error for the caller that met it."""
+        self._enqueue(Fail(reason, cause))
+        return StoreFailed(reason, cause)
 
     @contextmanager
     def guard_view(self) -> Iterator[None]:

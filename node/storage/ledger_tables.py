@@ -1,7 +1,7 @@
 """Implements `LedgerStorage` on SQLite.
 
 Every statement releases the GIL, and reacquiring it from a busy event loop takes longer than the
-statement. Reads therefore return many keys in one row, writes are batched, and hot rows are cached.
+statement. Reads therefore return many keys in one row, and writes are batched.
 """
 
 from __future__ import annotations
@@ -47,8 +47,6 @@ _TALLIES: Final = "SELECT count(*), {} FROM ledger NOT INDEXED".format(
     )
 )
 _CHUNK: Final = 128
-_CACHED: Final = (Table.BALANCE, Table.TOTAL, Table.OWNER)
-_CACHE_ROWS: Final = 50_000
 
 _decode = msgspec.json.Decoder(list[tuple[str, str, int]]).decode
 
@@ -250,9 +248,9 @@ class PendingRows:
 
 
 class LiveRows(PendingRows):
-    """A reader's access to the rows that the writer is changing.
+    """Access to the current rows, while other threads apply entries and flush.
 
-    `horizon_row` returns the writer's newest horizon, or None if it must be read from the disk.
+    `horizon_row` returns the newest horizon, or None if it must be read from the disk.
     `changes` cannot tell: after a flush it is older than the deletions on the disk.
     """
 
@@ -284,7 +282,7 @@ def _select_horizon(row: bytes, keys: Collection[str]) -> dict[str, bytes]:
 
 
 class WriteRows(ReadRows):
-    """The writer's access to the ledger rows in SQLite, with a cache of hot rows.
+    """The writer's access to the ledger rows in SQLite.
 
     `tallies` covers all rows as of the last `write`. So does `horizon_row`, which other threads may
     read: it is `DELETED` if there is no such row, and None while that is unknown.
@@ -295,12 +293,9 @@ class WriteRows(ReadRows):
         self.forget(tallies)
 
     def forget(self, tallies: Mapping[str, Tally]) -> None:
-        """Reset the row cache and the per-table counts and checksums after all rows changed."""
+        """Reset the per-table counts and checksums after all rows changed."""
         self.tallies = dict(tallies)
         self.horizon_row: bytes | None = None
-        self._cache: dict[str, dict[str, tuple[bytes, int]]] = {table: {} for table in _CACHED}
-        # The checksum that each row read since the last `write` has; None where there is no row.
-        self._before: dict[Table, dict[str, int | None]] = {table: {} for table in Table}
 
     def load_horizon(self) -> bytes:
         """Return `horizon_row`, after reading it if necessary. Raises `StoreDamaged`."""
@@ -319,33 +314,6 @@ class WriteRows(ReadRows):
         self.horizon_row = row
         self._connection.pragma("secure_delete", "fast" if row == DELETED else "on")
 
-    def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        """Return the ledger rows that exist among `keys`, from the cache where possible."""
-        if table is Table.HORIZON:
-            return _select_horizon(self.load_horizon(), keys)
-        return self._get_with_checksums(table, keys)
-
-    def _get_with_checksums(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        """Return the rows among `keys`, and note each key's checksum for the next `write`."""
-        before = self._before[table]
-        cache = self._cache.get(table, {})
-        found: dict[str, bytes] = {}
-        missing = []
-        for key in keys:
-            row = cache.get(key)
-            if row is None:
-                missing.append(key)
-            else:
-                found[key], before[key] = row
-        if missing:
-            rows = fetch(self._connection, table, missing)
-            before.update(dict.fromkeys(missing))
-            for key, (value, crc) in rows.items():
-                found[key], before[key] = value, crc
-            if table in self._cache:
-                cache.update(rows)
-        return found
-
     def write(self, changes: Changes) -> list[int]:
         """Write changed rows into the open transaction, and return the rowids of deleted ones."""
         if (horizon := changes.get(Table.HORIZON, {}).get(HORIZON_KEY)) is not None:
@@ -354,17 +322,15 @@ class WriteRows(ReadRows):
         for table, changed in changes.items():
             if not changed:
                 continue
-            before = self._before[table]
-            self._get_with_checksums(table, [key for key in changed if key not in before])
+            before = fetch(self._connection, table, changed)
             number = TABLE_NUMBER[table]
             tally = self.tallies.get(table, Tally())
             rows, crc_sum = tally.rows, tally.crc_sum
             bindings: list[int | str | bytes] = []
             deleted: list[str] = []
-            cache = self._cache.get(table)
             # In order of key, so that the index is walked once from left to right.
             for key, value in sorted(changed.items()):
-                old = before[key]
+                _, old = before.get(key, (DELETED, None))
                 if value == DELETED:
                     if old is not None:  # otherwise it never reached the disk
                         deleted.append(key)
@@ -375,16 +341,11 @@ class WriteRows(ReadRows):
                 rows += old is None
                 crc_sum += crc - (old or 0)
                 bindings += (number, key, value, crc)
-                if cache is not None:
-                    cache[key] = (value, crc)
-            if cache is not None and (deleted or len(cache) > _CACHE_ROWS):
-                cache.clear()
             if deleted:
                 deleted_rowids += self._delete(table, deleted)
             for at in range(0, len(bindings), 4 * _CHUNK):
                 self._upsert(bindings[at : at + 4 * _CHUNK])
             self.tallies[table] = Tally(rows, crc_sum % 2**64)
-        self._before = {table: {} for table in Table}
         return deleted_rowids
 
     def _delete(self, table: Table, keys: Sequence[str]) -> list[int]:

@@ -31,10 +31,10 @@ from coordinator.runtime.atomic_files import (
 from node.replication.log import GENESIS_HASH, Entry
 from node.storage import errors, hard_state, ledger_tables, schema, snapshot
 from node.storage.database import DATABASE, HIGH_WATER, Database
+from node.storage.disk import Disk
 from node.storage.errors import StoreDamaged, StoreRefused, as_store_refused
 from node.storage.hard_state import CLOSED, Mark, in_use_state
 from node.storage.log_table import newest_stamp, verify_chain
-from node.storage.rounds import Disk
 from node.storage.schema import FORMAT_VERSION, Meta
 
 DISK: Final = "disk"

@@ -10,15 +10,20 @@ from typing import Any
 import msgspec
 
 from node.replication.interface import HaltCause, Install, Write
-from node.replication.log import Entry
 from node.storage.errors import StoreClosed, StoreFailed
+from node.storage.ledger_tables import Changes
 from node.storage.views import ViewKind
 
 
-class Apply(msgspec.Struct, frozen=True):
-    """Store request: apply the next committed entries to the ledger."""
+class AppliedEntry(msgspec.Struct, frozen=True):
+    """Store request: flush, in due course, the rows that applying entry `index` has changed.
 
-    entries: tuple[Entry, ...]
+    `stamp_ms` is the newest timestamp up to that entry.
+    """
+
+    index: int
+    stamp_ms: int
+    changes: Changes
 
 
 class Bind(msgspec.Struct, frozen=True):
@@ -54,7 +59,7 @@ class ReadAt(msgspec.Struct, frozen=True):
 
 
 class Fail(msgspec.Struct, frozen=True):
-    """Store request: stop with an error because a reader found corruption."""
+    """Store request: stop with an error that another thread has met."""
 
     reason: str
     cause: HaltCause
@@ -64,7 +69,7 @@ class Stop(msgspec.Struct, frozen=True):
     """Store request: finish the earlier requests, then shut down."""
 
 
-Request = Write | Apply | Bind | Prune | InstallFile | ReadAt | Fail | Stop
+Request = Write | AppliedEntry | Bind | Prune | InstallFile | ReadAt | Fail | Stop
 
 
 def fail_pending_reads(requests: Iterable[Request], problem: StoreFailed | StoreClosed) -> None:

@@ -1,34 +1,33 @@
-"""The order in which the store applies, writes, syncs and reports its requests.
+"""The order in which the store writes and syncs its requests.
 
 `WriteScheduler.work` yields each step that ends in an fsync. The writer thread runs it immediately,
 while the simulator may first delay or crash. Both therefore use the same ordering code.
+
+Requests are served in order, and an entry's write is requested before the entry is applied. A flush
+follows the commit of all that was taken from the queue, so the ledger on disk is never ahead of the
+log on disk, however far the ledger in memory is.
 """
 
 from __future__ import annotations
 
-import threading
 import zlib
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
-from node.ledger.apply import apply_payload
-from node.ledger.clock import entry_stamp
-from node.ledger.commands import Receipt
-from node.ledger.tables import LedgerStorage
-from node.replication.interface import HaltCause, Install, Write
+from node.replication.interface import Install, Write
 from node.replication.log import Entry
+from node.storage.confirmations import Confirmations
+from node.storage.disk import Disk, Step
 from node.storage.errors import IndexPassed, InvalidWrite, SnapshotFailed, StoreFailed
-from node.storage.hard_state import Mark
 from node.storage.ledger_tables import Changes
-from node.storage.log_table import newest_stamp
+from node.storage.live_ledger import LiveLedger
 from node.storage.requests import (
-    Apply,
+    AppliedEntry,
     Bind,
     Fail,
     InstallFile,
@@ -39,9 +38,8 @@ from node.storage.requests import (
     refuse_read,
     start_read,
 )
-from node.storage.schema import Meta
 from node.storage.transaction_plan import TransactionPlan
-from node.storage.unflushed_rows import UnflushedRows
+from node.storage.unflushed_rows import UnflushedRows, merge
 from node.storage.views import OpenViews, ViewKind
 
 BYTES_MAX: Final = 4 * 1024 * 1024
@@ -63,8 +61,6 @@ MAX_DEFERRAL_FACTOR: Final = 4
 HELD_ROWS_MAX: Final = 1_000_000
 """By default, the open views are cancelled when they keep this many changed rows in memory."""
 
-Step = partial[None]
-
 
 def choose_idle_flush_rows(disk_id: str) -> int:
     """Return the number of changed rows at which this disk's writer flushes, if it is idle.
@@ -75,109 +71,12 @@ def choose_idle_flush_rows(disk_id: str) -> int:
     return IDLE_FLUSH_ROWS[zlib.crc32(disk_id.encode()) % len(IDLE_FLUSH_ROWS)]
 
 
-class Listener(Protocol):
-    """Callbacks for the store's completed writes, applied entries and failure.
-
-    They run on the writer thread, or inside an inline `Storage.apply`, and must return quickly
-    without calling the store.
-    """
-
-    def persisted(self, number: int) -> None:
-        """Receive the notice that all writes up to sequence `number` are synced to disk (D2, D5).
-
-        The high-water record is durable too.
-
-        Where it was an installation, the ledger is at the offer's index from now on.
-        """
-        ...
-
-    def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
-        """Report that the ledger has reached `index`, with the receipts of each new entry.
-
-        Before any fsync here: the entries are on a write quorum already. Reads on this store see
-        their effect from now on.
-        """
-        ...
-
-    def failed(self, reason: str, cause: HaltCause) -> None:
-        """Report that the store has halted after an error. This is the last callback."""
-        ...
-
-
-class Disk(Protocol):
-    """The durable operations of SQLite or a simulated disk. Each is synced when it returns."""
-
-    commits: int
-    """Transactions since the start."""
-    commit_seconds: float
-    """The time that syncing took, of the high-water record too."""
-
-    @property
-    def syncs(self) -> int:
-        """Return the number of syncs that `commit_seconds` covers."""
-        ...
-
-    @property
-    def meta(self) -> Meta:
-        """Return the stored disk and cluster ids, epoch, and applied and pruned log indexes."""
-        ...
-
-    @property
-    def mark(self) -> Mark:
-        """Return the epoch and log end last saved in the separate file that detects lost writes."""
-        ...
-
-    @property
-    def rows(self) -> LedgerStorage:
-        """The ledger's tables on disk, as of the log index `meta.applied_index`."""
-        ...
-
-    @property
-    def last_index(self) -> int:
-        """The index of the last log entry."""
-        ...
-
-    def entry_at(self, index: int) -> Entry:
-        """Return the log entry at `index`. The entry at the prune point has no payload."""
-        ...
-
-    def log_after(self, index: int) -> Iterator[Entry]:
-        """The entries that follow `index`, ascending."""
-        ...
-
-    def set_high_water(self, promised: int, index: int, chain: bytes) -> None:
-        """Save the epoch and log end in a separate file, to detect lost writes at startup."""
-        ...
-
-    def commit(self, plan: TransactionPlan) -> None:
-        """Atomically truncates the log, appends to it and replaces the meta row."""
-        ...
-
-    def flush(self, applied: int, changes: Changes) -> None:
-        """Write the ledger's changed rows and the matching applied index."""
-        ...
-
-    def prune(self, to: int) -> None:
-        """Delete the log up to and including entry `to`."""
-        ...
-
-    def install(self, install: Install, file: Path) -> None:
-        """Atomically replace the ledger and the log on disk with the contents of a snapshot file.
-
-        See rule M4 in docs/protocol.md.
-        """
-        ...
-
-
 class WriteScheduler:
     """Groups the store's requests into transactions and orders their fsyncs.
 
-    `rows` is the ledger at `applied`, including unflushed changes, and `stamp_ms` its latest
-    timestamp. Hold `changing` to read the three consistently. `plan` is the current or last
-    transaction.
+    `ledger` is where entries are applied. `applied`, `stamp_ms` and `rows` follow it in the order
+    of the queue, and `plan` is the current or last transaction.
     """
-
-    listener: Listener
 
     def __init__(
         self,
@@ -185,6 +84,7 @@ class WriteScheduler:
         end: Entry,
         stamp_ms: int,
         is_idle: Callable[[], bool],
+        confirmations: Confirmations,
         *,
         flush_rows: int = FLUSH_ROWS,
         idle_flush_rows: int = FLUSH_ROWS,
@@ -196,16 +96,16 @@ class WriteScheduler:
         """Set up the scheduler for a disk whose log ends with the entry `end`.
 
         `is_idle` is true if no request waits. `idle_flush_rows` can lower `flush_rows` for then.
-        `listener` must be set before the first write.
         """
         self.disk = disk
-        self.rows = UnflushedRows(disk.rows)
+        self.confirmations = confirmations
+        self.ledger = LiveLedger(disk.meta.applied_index, stamp_ms)
+        self.rows = UnflushedRows()
         self.applied = disk.meta.applied_index
         self.applied_in_log = self.applied
-        """Up to here the log on disk is committed. Entries are applied before they are written,
-        so up to `applied` it may still hold ones that are about to be truncated."""
+        """Up to here the log on disk is committed. `applied` is ahead of it during a transaction,
+        and the log may still hold entries there that are about to be truncated."""
         self.stamp_ms = stamp_ms
-        self.changing: AbstractContextManager[object] = threading.Lock()
         self.plan = TransactionPlan(disk.meta, end, self.applied)
         self.stopped = False
         self.views = OpenViews() if views is None else views
@@ -233,20 +133,6 @@ class WriteScheduler:
         while self._backlog and not self.stopped:
             yield from self._run_next_transaction()
         yield from self._flush_and_prune()
-
-    def apply_only(self, entries: Iterable[Entry]) -> bool:
-        """Apply committed entries to the in-memory ledger; return False if other work is queued.
-
-        Nothing is synced. After False, nothing has been applied.
-        """
-        if self._backlog or self._reads or self.stopped:
-            return False
-        plan = self.plan = TransactionPlan(self.disk.meta, self.plan.end, self.applied)
-        for entry in entries:
-            plan.add_entry(entry)
-        self._apply(plan)
-        self.applied_in_log = plan.applied
-        return True
 
     @property
     def prunable(self) -> int:
@@ -301,12 +187,8 @@ class WriteScheduler:
             match request := self._backlog.popleft():
                 case Write():
                     plan.add_write(request, self.disk.entry_at)
-                case Apply(entries):
-                    for count, entry in enumerate(entries, 1):
-                        plan.add_entry(entry)
-                        if self._has_due_read(plan) and count < len(entries):
-                            self._backlog.appendleft(Apply(entries[count:]))
-                            break
+                case AppliedEntry():
+                    plan.add_applied(request)
                 case Bind(cluster_id):
                     plan.meta = msgspec.structs.replace(plan.meta, cluster_id=cluster_id)
                 case Prune(index):
@@ -325,43 +207,39 @@ class WriteScheduler:
                 raise StoreFailed(reason, cause)
             case Stop():
                 yield from self._flush()
+                yield from self.confirmations.drain()
                 self.stopped = True
         yield from self._serve_due_reads()
 
     def _has_due_read(self, plan: TransactionPlan) -> bool:
-        """Whether a waiting read can run once the entries planned so far have been applied."""
+        """Whether a waiting read can run at the applied index that is planned so far."""
         return any(read.index <= plan.applied for read in self._reads)
 
-    def _apply(self, plan: TransactionPlan) -> None:
-        """Apply a plan's entries to the in-memory ledger, and report their receipts."""
-        receipts = []
-        for entry in plan.entries:
-            with self.changing:
-                answers = apply_payload(self.rows, entry.index, entry.payload)
-                self.applied = entry.index
-                self.stamp_ms = entry_stamp(answers) or newest_stamp([entry], self.stamp_ms)
-            receipts.append((entry.index, answers))
-        if receipts:
-            self.listener.applied(plan.applied, receipts)
-
     def _perform(self, plan: TransactionPlan) -> Generator[Step]:
-        """Apply a transaction's committed entries, then yield the disk operations that save it."""
-        self._apply(plan)
-        if plan.rows or plan.cut is not None or plan.meta is not self.disk.meta:
-            # The high-water record goes down before a cut and up after the commit: a crash in
-            # between leaves it too low, never too high (D5).
-            mark = self.disk.mark
-            if plan.cut is not None and plan.cut.index < mark.index:
-                yield partial(
-                    self.disk.set_high_water, mark.promised, plan.cut.index, plan.cut.hash
-                )
+        """Take over the changes of a transaction's applied entries, and commit its writes."""
+        for entry in plan.applied_entries:
+            self.rows.add(entry.changes)
+            self.applied, self.stamp_ms = entry.index, entry.stamp_ms
+        has_changes = bool(plan.rows) or plan.cut is not None or plan.meta is not self.disk.meta
+        if plan.cut is not None:
+            yield from self._lower_high_water(plan.cut)
+        if has_changes:
             yield partial(self.disk.commit, plan)
-            yield partial(
-                self.disk.set_high_water, plan.meta.promised, plan.end.index, plan.end.hash
-            )
         self.applied_in_log = plan.applied
-        if plan.number is not None:
-            self.listener.persisted(plan.number)
+        if has_changes or plan.number is not None:
+            self.confirmations.add(plan.meta.promised, plan.end, plan.number)
+
+    def _lower_high_water(self, kept: Entry) -> Generator[Step]:
+        """Make the high-water record name no entry after `kept`, before those are deleted.
+
+        The record goes down before such a transaction and up after it. A crash in between leaves it
+        too low, and never too high (D5).
+        """
+        # An earlier transaction's record could otherwise reach the disk after this one.
+        yield from self.confirmations.drain()
+        mark = self.disk.mark
+        if kept.index < mark.index:
+            yield partial(self.disk.set_high_water, mark.promised, kept.index, kept.hash)
 
     def _install(self, install: Install, file: Path) -> Generator[Step]:
         """Yield the disk operations that replace the ledger and log with a downloaded snapshot.
@@ -380,18 +258,16 @@ class WriteScheduler:
         yield from self._flush()
         self._reads[:0] = [read for _, read in self._sealed_reads]
         self._sealed_reads.clear()
+        yield from self.confirmations.drain()
         if disk.mark.index >= offer.index:
             # Down to what holds before and after.
-            applied = disk.entry_at(self.applied)
-            yield partial(disk.set_high_water, disk.mark.promised, applied.index, applied.hash)
-        with self.changing:
+            yield from self._lower_high_water(disk.entry_at(self.applied))
+        with self.ledger.changing:
             yield partial(disk.install, install, file)
-            self.stamp_ms = disk.meta.prune_stamp_ms
-            self.applied = offer.index
-            self.rows = UnflushedRows(disk.rows)
+            self.applied, self.stamp_ms = offer.index, disk.meta.prune_stamp_ms
+            self.ledger.reset(self.applied, self.stamp_ms)
         self.plan.end = disk.meta.base
-        yield partial(disk.set_high_water, install.promised, offer.index, offer.hash)
-        self.listener.persisted(install.number)
+        self.confirmations.add(install.promised, offer.entry, install.number)
 
     def _serve_due_reads(self) -> Generator[Step]:
         """Start each waiting read whose log index has been applied, after flushing the ledger.
@@ -455,16 +331,20 @@ class WriteScheduler:
     def _flush(self) -> Generator[Step]:
         """Write all unflushed ledger rows to disk, if there are any."""
         if self.applied != self.disk.meta.applied_index:
-            yield partial(self.disk.flush, self.applied, self.rows.changes)
-            self.rows = UnflushedRows(self.disk.rows)
+            yield from self._write_rows(self.applied, merge(self.held_changes()))
+            self.rows = UnflushedRows()
+
+    def _write_rows(self, applied: int, changes: Changes) -> Generator[Step]:
+        """Take the ledger on disk to index `applied`, and drop those rows from memory."""
+        yield partial(self.disk.flush, applied, changes)
+        with self.ledger.changing:
+            self.ledger.forget(applied, changes)
 
     def _flush_oldest_generation(self) -> Generator[Step]:
         """Write the oldest sealed generation to disk, and start the reads that waited for it."""
         applied, changes = self.rows.sealed[0]
-        yield partial(self.disk.flush, applied, changes)
+        yield from self._write_rows(applied, changes)
         self.rows.drop_oldest()
-        if not self.rows.sealed:
-            self.rows = self.rows.compacted()
         while self._sealed_reads and self._sealed_reads[0][0] == applied:
             self.before_view()
             start_read(self._sealed_reads.popleft()[1])

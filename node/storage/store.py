@@ -1,4 +1,4 @@
-"""The store in a data folder: SQLite, a writer thread and a pool of readers."""
+"""The store in a data folder: SQLite, two threads that write, and a pool of readers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ from node.replication.messages import Offer
 from node.storage import errors, migration, recovery, snapshot
 from node.storage.audit import AuditReport
 from node.storage.audit_job import AuditJob
+from node.storage.confirmations import ConfirmationThread
 from node.storage.database import CHECKPOINT_RETRY_S, Database, Readers
+from node.storage.disk import Listener
 from node.storage.errors import StoreFull
 from node.storage.interface import Storage
 from node.storage.ledger_tables import Changes, Flushed, LiveRows
@@ -32,7 +34,6 @@ from node.storage.requests import Fail, ReadAt, Request, Stop, fail_pending_read
 from node.storage.rounds import (
     FLUSH_ROWS,
     HELD_ROWS_MAX,
-    Listener,
     WriteScheduler,
     choose_idle_flush_rows,
 )
@@ -64,6 +65,7 @@ class Store(Storage):
         lock: Lock,
         database: Database,
         rounds: WriteScheduler,
+        confirmations: ConfirmationThread,
         requests: Queue,
         wake_ups: SimpleQueue[None],
     ) -> None:
@@ -77,9 +79,7 @@ class Store(Storage):
         self._database = database
         self._requests = requests
         self._wake_ups = wake_ups
-        self._working = threading.Lock()  # free only while the writer thread waits for a request
-        self._working.acquire()
-        self._inline_error: Exception | None = None
+        self._confirmations = confirmations
         self._ended = False
         self._thread = threading.Thread(target=self._run_writer, name="store-writer", daemon=True)
         self._readers = Readers(database.file, database.vfs, self.halt_on_read_error)
@@ -121,7 +121,8 @@ class Store(Storage):
                 opened.callback(lock.release)
                 migrated = migration.add_page_checksums(recovery.make_disk(path))
                 wake_ups: SimpleQueue[None] = SimpleQueue()
-                database = Database(disk, fault_file, OpenViews(partial(wake_ups.put, None)))
+                wake_writer = partial(wake_ups.put, None)
+                database = Database(disk, fault_file, OpenViews(wake_writer))
                 opened.callback(database.close, tidy=False)
                 at_once = recovery.needs_full_check(database)
                 recovered = recovery.verify(database, entries_in_memory, migrated)
@@ -140,18 +141,21 @@ class Store(Storage):
                 recovery.make_durable(database, recovered)
                 recovery.leave_warning(disk)
                 requests: Queue = SimpleQueue()
+                confirmations = ConfirmationThread(database, on_error=wake_writer)
                 rounds = WriteScheduler(
                     database,
                     recovered.end,
                     recovered.stamp_ms,
                     requests.empty,
+                    confirmations,
                     flush_rows=flush_rows,
                     idle_flush_rows=choose_idle_flush_rows(recovered.meta.disk_id),
                     held_rows_max=held_rows,
                     views=database.views,
                     before_view=database.protect_rows,
                 )
-                store = Store(node, lock, database, rounds, requests, wake_ups)
+                store = Store(node, lock, database, rounds, confirmations, requests, wake_ups)
+                confirmations.start()
                 opened.pop_all()
         except StoreFull:
             snapshot.delete_leftovers(disk)  # so that the next try may do
@@ -203,7 +207,7 @@ class Store(Storage):
 
     def start(self, listener: Listener) -> None:
         """Start the writer thread and the scanners. Earlier requests are processed first."""
-        self._rounds.listener = listener
+        self._confirmations.listener = listener
         self._thread.start()
         for scanner in self._scanners:
             scanner.start()
@@ -345,11 +349,8 @@ class Store(Storage):
         requests, rounds = self._requests, self._rounds
         try:
             while not rounds.stopped:
-                self._working.release()
                 self._await_request()
-                self._working.acquire()
-                if self._inline_error is not None:
-                    raise self._inline_error
+                self._confirmations.raise_if_failed()
                 taken = []
                 while not requests.empty():
                     taken.append(requests.get_nowait())
@@ -357,6 +358,7 @@ class Store(Storage):
                 taken.clear()  # a finished read must not keep its view open
                 self._database.checkpoint(is_idle=requests.empty())
         except Exception as problem:
+            self._confirmations.stop()  # from here on, only this thread writes and reports
             folder = self._file.parent
             self.is_full = errors.is_full(problem, folder)
             self.is_download_damaged = isinstance(problem, errors.SnapshotDamaged)
@@ -368,7 +370,9 @@ class Store(Storage):
             )
             self._fail_queued_reads(rounds.abandon())
             with suppress(Exception):
-                rounds.listener.failed(self._failure, self._failure_cause)
+                self._confirmations.listener.failed(self._failure, self._failure_cause)
+        else:
+            self._confirmations.stop()
 
     def _await_request(self) -> None:
         """Block the writer thread until a request arrives or background disk work is due."""
@@ -377,24 +381,6 @@ class Store(Storage):
             self._wake_ups.get(not self._rounds.has_background_work, retry_s)
         while not self._wake_ups.empty():
             self._wake_ups.get_nowait()
-
-    def _apply_inline(self, entries: Sequence[Entry]) -> bool:
-        """Apply entries on the calling thread if the writer is idle. Return whether it did."""
-        if not self._working.acquire(blocking=False):
-            return False
-        try:
-            is_idle = self._requests.empty() and self._inline_error is None
-            is_applied = is_idle and self._rounds.apply_only(entries)
-            if is_applied and self._rounds.is_flush_due:
-                # Otherwise the flush would follow the next write, and delay that entry's receipts.
-                self._wake_ups.put(None)
-            return is_applied
-        except Exception as problem:  # the writer thread stops the store, as for its own errors
-            self._inline_error = problem
-            self._wake_ups.put(None)
-            return True
-        finally:
-            self._working.release()
 
     def _request_halt(self, reason: str, cause: HaltCause) -> None:
         """Queue a request that makes the writer thread fail the store with `reason`."""
@@ -428,13 +414,12 @@ class Store(Storage):
         """Open the current ledger rows on a pooled connection, including unflushed changes."""
         self._check_open()
         with self._readers.borrow() as connection:
-            # Taken before the connection reads: what is written in between is seen twice, not
-            # missed. Not before it is borrowed: an installation waits for who holds changes.
-            yield LiveRows(connection, self._rounds.rows.changes, self._horizon_row)
+            # Not before the connection is borrowed: an installation waits for who holds changes.
+            yield LiveRows(connection, self._ledger.changes, self._horizon_row)
 
     def _horizon_row(self) -> bytes | None:
         """Return the newest row of table HORIZON from memory, as `LiveRows` needs it."""
-        unflushed = self._rounds.rows.changes[Table.HORIZON].get(HORIZON_KEY)
+        unflushed = self._ledger.changes[Table.HORIZON].get(HORIZON_KEY)
         return unflushed or self._database.rows.horizon_row
 
     def _freeze(self, kind: ViewKind = ViewKind.LONG, *, readonly: bool = True) -> ReadView:

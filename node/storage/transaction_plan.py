@@ -9,6 +9,7 @@ import msgspec
 from node.replication.interface import Write
 from node.replication.log import Entry
 from node.storage.errors import InvalidWrite
+from node.storage.requests import AppliedEntry
 from node.storage.schema import Meta
 
 
@@ -16,7 +17,7 @@ class TransactionPlan(msgspec.Struct):
     """Queued writes merged into one storage transaction.
 
     It truncates the log after `cut`, appends `rows` and replaces `meta`. `end` is the resulting
-    last entry, and `number` the last write included. `entries` are applied first, up to `applied`.
+    last entry, and `number` the last write included. `applied_entries` lead up to `applied`.
     """
 
     meta: Meta
@@ -24,7 +25,7 @@ class TransactionPlan(msgspec.Struct):
     applied: int
     cut: Entry | None = None
     rows: list[Entry] = msgspec.field(default_factory=list)
-    entries: list[Entry] = msgspec.field(default_factory=list)
+    applied_entries: list[AppliedEntry] = msgspec.field(default_factory=list)
     number: int | None = None
     size: int = 0
 
@@ -54,8 +55,8 @@ class TransactionPlan(msgspec.Struct):
             )
         self.number = write.number
 
-    def add_entry(self, entry: Entry) -> None:
-        """Add the next entry to apply. Raises `InvalidWrite` if it is out of order or unlogged."""
+    def add_applied(self, entry: AppliedEntry) -> None:
+        """Add the next applied entry. Raises `InvalidWrite` if it is out of order or unlogged."""
         if entry.index != self.applied + 1:
             raise InvalidWrite(
                 f"entry {entry.index} does not follow {self.applied}, the applied one"
@@ -64,9 +65,8 @@ class TransactionPlan(msgspec.Struct):
             raise InvalidWrite(
                 f"entry {entry.index} is beyond {self.end.index}, the end of the log"
             )
-        self.entries.append(entry)
+        self.applied_entries.append(entry)
         self.applied = entry.index
-        self.size += len(entry.payload)
 
     def _truncate_after(self, after: int, entry_at: Callable[[int], Entry]) -> None:
         """Plan to drop the log entries after `after`. Raises `InvalidWrite` if one is applied."""

@@ -63,12 +63,11 @@ def test_stage_timer_blames_a_slow_link_on_replication_despite_later_fsyncs(lead
     assert leader.stages(1, received_ms=0) == expected
 
 
-def test_apply_time_spent_waiting_for_the_leaders_fsync_is_reported_as_fsync(leader):
-    """Waiting for the leader's own disk is shown as fsync time, even after the commit."""
+def test_commit_without_the_leaders_disk_is_attributed_to_replication(leader):
     leader.at(0, 0).on_proposed(1)
-    leader.at(2, 0).advance(0, 1)
-    leader.at(50, 70).on_applied(1, 1)  # that fsync began before the proposal
-    expected = {"queue": 0, "commit": 2, "apply": 48, "fsync": 50, "replication": 0}
+    leader.at(40, 100).advance(0, 1)  # a sync of an earlier entry has ended meanwhile
+    leader.at(41, 100).on_applied(1, 1)
+    expected = {"queue": 0, "commit": 40, "apply": 1, "fsync": 0, "replication": 40}
     assert leader.stages(1, received_ms=0) == expected
 
 

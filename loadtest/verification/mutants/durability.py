@@ -15,6 +15,9 @@ from node.replication.messages import Ack, Append, Mismatch, Offer, Promise
 from node.replication.state import State
 from node.storage import Recovered, log_table, recovery
 from node.storage.database import Database
+from node.storage.ledger_tables import Changes
+from node.storage.live_ledger import LiveLedger
+from node.storage.unflushed_rows import UnflushedRows
 
 _accept: Final = follower.handle_append
 _vow: Final = State.send_when_durable
@@ -94,6 +97,21 @@ def log_sent_unverified(
 ) -> tuple[Entry, ...]:
     """Mutant: a replica sends entries from its disk without verifying their hash chain."""
     return log_table.take_within_bytes(entries, before.index + 1, max_bytes)
+
+
+@mutant("D1", "forget", LiveLedger)
+def flush_forgets_newer_rows(ledger: LiveLedger, index: int, flushed: Changes) -> None:
+    """Mutant: a flush drops a row from memory, although an entry has changed it meanwhile."""
+    for table, rows in flushed.items():
+        for key in rows:
+            ledger.changes[table].pop(key, None)
+
+
+@mutant("D1", "add", UnflushedRows)
+def rows_lost_before_flush(rows: UnflushedRows, changes: Changes) -> None:
+    """Mutant: the writer keeps only the first of a row's changes between two flushes."""
+    for table, changed in changes.items():
+        rows.open[table] = changed | rows.open[table]
 
 
 @mutant(

@@ -28,8 +28,8 @@ from coordinator.election.messages import (
 )
 from coordinator.records import NodeRecord
 from coordinator.runtime.clocks import wall_ms
-from node.embedded.driver import Progress
 from node.embedded.replicated_ledger import ReplicatedLedger
+from node.embedded.snapshots import Progress
 from node.embedded.wiring import Environment, Wiring
 from node.group_commit import FixedPacer
 from node.health.processor import HostProcessor

@@ -5,28 +5,33 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import count
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
+from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
+from coordinator.configuration import ReplicaId
 from coordinator.election.messages import LeaderSeen
 from coordinator.records import NodeRecord
 from kessai_wire.control_pb2 import FinishUpgradeReply
 from node.embedded.batcher import Batcher
 from node.embedded.driver import Driver
 from node.embedded.replicated_ledger import ReplicatedLedger
-from node.engine import StorageDown
+from node.engine import NoQuorum, StorageDown
 from node.ledger.apply import Interim
 from node.ledger.commands import LOG_FORMATS, ServiceTotal, decode_batch, newest_format
 from node.replication.interface import Event, Input, Output, Tick
+from node.replication.messages import Append
 from node.settings import Limits
 from node.storage import Store
 from tests.node.driver.alone import leading
 from tests.node.driver.test_in_flight import make_command
-from tests.node.storage.parts import log, opened, settle
+from tests.node.storage.parts import held, log, opened, settle
+from tests.waiting import until
 
 
 @pytest.fixture
@@ -163,27 +168,62 @@ async def test_exception_in_a_protocol_step_halts_the_replica_and_is_logged(
 
 
 @pytest.mark.soak(ci=True)
-async def test_T10_leader_with_a_hung_store_resigns_without_acknowledging_the_payment(
-    tmp_path: Path,
-) -> None:
-    fault, resigned = tmp_path / "fault.json", asyncio.get_running_loop().create_future()
+async def test_T10_leader_with_a_hung_disk_answers_until_it_resigns(tmp_path: Path) -> None:
+    resigned = asyncio.get_running_loop().create_future()
     async with leading(
-        tmp_path / "data",
-        peers=("a2", "a3"),
-        eviction_ms=300,
-        fault_file=fault,
-        resign=resigned.set_result,
+        tmp_path, peers=("a2", "a3"), eviction_ms=300, resign=resigned.set_result
     ) as engine:
-        fault.write_text('{"slow_sync_ms": 3000}')
-        stans = count(1)
-        try:
+        state = engine.driver.replica.state
+        with held(engine._store._database, "commit"):
+            receipt = await engine.submit(make_command(1))
+            assert state.durable_index < receipt.index == state.applied
             async with asyncio.timeout(60):
-                while not resigned.done():  # the first may be settled before the fault is seen
-                    selling = engine.submit(make_command(next(stans)))
-                    await asyncio.wait((selling, resigned), return_when=asyncio.FIRST_COMPLETED)
-            status = engine.status()
-            assert resigned.result() == status.epoch
-            assert status.commit_index > status.applied_index  # settled, and nobody was told
-            assert not selling.done()
-        finally:
-            fault.write_text("{}")
+                while not resigned.done():  # applying these must not hide that the disk hangs
+                    with suppress(NoQuorum):
+                        await engine.submit(make_command(state.commit + 1))
+                    await asyncio.sleep(0.02)
+            assert resigned.result() == engine.status().epoch
+
+
+async def test_D4_leader_whose_disk_is_the_quorum_does_not_answer_before_its_fsync(tmp_path):
+    async with leading(tmp_path) as engine:
+        with held(engine._store._database, "set_high_water") as record:
+            selling = engine.submit(make_command(1))
+            await asyncio.to_thread(record.await_call)
+            assert (selling.done(), engine._store.inquire(make_command(1).key)) == (False, None)
+        assert (await selling).index == engine.driver.replica.state.durable_index
+
+
+async def test_follower_reports_a_write_only_after_it_has_applied_its_backlog(tmp_path):
+    async with leading(tmp_path) as engine:
+        driver, state = engine.driver, engine.driver.replica.state
+        last, epoch = state.log.last, state.promised + 1
+        entries = tuple(log(8, commands=100, epoch=epoch, after=last))
+        applied_at_ack = asyncio.get_running_loop().create_future()
+        driver._send = lambda node, ack: applied_at_ack.set_result(state.applied)
+        with mock.patch.object(driver._unapplied, "run"):  # as if applying were slow
+            append = Append(epoch, 1, last.index, last.epoch, last.hash, entries, entries[-1].index)
+            driver.receive(ReplicaId("a2", "d"), [append])
+            await asyncio.to_thread(until, lambda: driver._held_reports)
+            assert driver.is_catching_up
+        assert await applied_at_ack == entries[-1].index
+        assert not driver.is_catching_up
+
+
+@pytest.mark.parametrize(
+    ("is_member", "is_catching_up", "is_sampled"),
+    [(True, False, True), (False, False, False), (True, True, False)],
+)
+async def test_age_of_a_pending_write_is_no_disk_time_during_a_catch_up(
+    tmp_path, is_member, is_catching_up, is_sampled
+):
+    async with leading(tmp_path) as engine:
+        health, state = engine.health, engine.driver.replica.state
+        health._sample_disk()  # the commits so far
+        health._driver = SimpleNamespace(
+            is_catching_up=is_catching_up, now_ms=lambda: state.disk_done_at + 400
+        )
+        health._state = replace(state, writes_issued=state.writes_issued + 1)
+        if not is_member:
+            health._state.configuration = state.configuration.with_set("a", {ReplicaId("a2", "d")})
+        assert health._sample_disk() == (pytest.approx(400) if is_sampled else None)

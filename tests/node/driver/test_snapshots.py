@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from node.embedded.driver import Progress, Snapshots
+from node.embedded.snapshots import Progress, Snapshots
 from node.replication.interface import (
     Input,
     Install,

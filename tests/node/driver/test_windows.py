@@ -307,7 +307,7 @@ async def test_exception_while_delivering_receipts_halts_the_replica_with_its_ca
 
     resigned = []
     async with leading(tmp_path, resign=resigned.append) as engine:
-        engine.driver.on_receipts = fail
+        engine.on_receipts = fail
         with pytest.raises(OutcomeUnknown):
             await engine.submit(make_command(1))
         assert "ValueError at Applied: bad receipt" in engine.driver.replica.role.reason
@@ -325,11 +325,11 @@ async def test_leader_whose_store_closes_during_its_takeover_does_not_serve(tmp_
 async def test_window_that_is_applied_as_the_store_closes_ends_service(tmp_path):
     async with leading(tmp_path, lambda: START - 1000) as engine:
         applied = asyncio.Queue()
-        engine.driver.on_receipts = applied.put_nowait
+        deliver, engine.on_receipts = engine.on_receipts, applied.put_nowait
         change = asyncio.create_task(put(engine, RENEWAL))
         receipts = await applied.get()
         await asyncio.to_thread(engine._store.close)
-        engine.on_receipts(receipts)
+        deliver(receipts)
         assert not engine._serving
         with pytest.raises(StorageDown):  # its reply reads the windows back
             await change

@@ -7,7 +7,8 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
@@ -95,7 +96,6 @@ class RecordingListener:
         self.receipts: list[tuple[int, tuple[Receipt, ...]]] = []
         self.failures: list[str] = []
         self.order: list[str] = []
-        self.on_applied: Callable[[int], None] = lambda index: None
         self.cause: HaltCause | None = None
         self.on_failed: Callable[[], None] = lambda: None
 
@@ -106,14 +106,12 @@ class RecordingListener:
             self.order.append(f"persisted {number}")
             self.changed.notify_all()
 
-    def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
-        """Record the applied index and its receipts, and wake any waiter."""
-        self.on_applied(index)
-        with self.changed:
-            self.index = index
-            self.receipts += receipts
-            self.order.append(f"applied {index}")
-            self.changed.notify_all()
+    def apply(self, store: Store, entries: Sequence[Entry]) -> None:
+        """Apply entries to `store`, and record the applied index and their receipts."""
+        for index, receipts in store.apply(entries):
+            with self.changed:
+                self.index = index
+                self.receipts.append((index, receipts))
 
     def failed(self, reason: str, cause: HaltCause) -> None:
         """Record why the store halted, and wake any waiter."""
@@ -136,6 +134,34 @@ class RecordingListener:
             return self.failures[0]
 
 
+class HeldCall:
+    """A method of the disk that blocks until the test lets it go, as a slow sync would."""
+
+    def __init__(self, method: Callable[..., None]) -> None:
+        self._method = method
+        self._called = threading.Event()
+        self.released = threading.Event()
+
+    def __call__(self, *arguments: object) -> None:
+        self._called.set()
+        assert self.released.wait(WAIT_S)
+        self._method(*arguments)
+
+    def await_call(self) -> None:
+        assert self._called.wait(WAIT_S)
+
+
+@contextmanager
+def held(disk: object, name: str) -> Iterator[HeldCall]:
+    """Block the disk's method `name` for the duration of the block."""
+    call = HeldCall(getattr(disk, name))
+    setattr(disk, name, call)
+    try:
+        yield call
+    finally:
+        call.released.set()
+
+
 def opened(folder: Path, **options: object) -> tuple[Store, RecordingListener, Recovered]:
     """Open and start a store, and return it with its listener and recovered state."""
     store, recovered = Store.open(folder, node="a1", **options)  # type: ignore[arg-type]
@@ -151,8 +177,8 @@ def settle(
     """Writes and applies entries one commit each, and waits for the last."""
     for number, entry in enumerate(entries, first_number):
         store.write(Write(number, entry.epoch, 1, None, (entry,)))
-        store.apply([entry])
-        listener.until(lambda e, n=number, i=entry.index: e.number >= n and e.index >= i)  # type: ignore[misc]
+        listener.apply(store, [entry])
+        listener.until(lambda e, n=number: e.number >= n)  # type: ignore[misc]
 
 
 def crash_image(folder: Path, to: Path) -> Path:

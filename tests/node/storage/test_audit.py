@@ -32,13 +32,12 @@ def test_audit_at_a_future_index_sees_the_ledger_at_exactly_that_index(tmp_path:
 
     This holds even if the entries around that index are applied in one call.
     """
-    store, listener, _ = opened(tmp_path)
+    store, _, _ = opened(tmp_path)
     entries = log(10)
     asked = {index: store.audit(index) for index in (7, 3, 10)}
     twice = store.audit(7)
     store.write(Write(1, 1, 1, None, tuple(entries)))
     store.apply(entries)
-    listener.until(lambda e: e.index == 10)
     memory = MemoryStorage()
     for entry in entries:
         apply_payload(memory, entry.index, entry.payload)
@@ -124,7 +123,7 @@ def test_audit_reports_ledger_rows_that_the_log_does_not_produce(
     """
     other = encode_batch(0, (sale(1, amount_minor=99),))
     monkeypatch.setattr(
-        "node.storage.rounds.apply_payload",
+        "node.storage.live_ledger.apply_payload",
         lambda rows, index, payload: apply_payload(rows, index, other if index == 5 else payload),
     )
     store, listener, _ = opened(tmp_path)

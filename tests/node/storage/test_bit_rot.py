@@ -130,7 +130,6 @@ class Replica:
             (self.folder / "disk" / name).write_bytes((copy / "disk" / name).read_bytes())
         self.store, self.listener, recovered = opened(self.folder, entries_in_memory=1)
         self.store.apply(ENTRIES[recovered.meta.applied_index :])
-        self.listener.until(lambda listener: listener.index == WRITTEN or listener.failures)
         self.offered = self.store.make_snapshot().result(WAIT_S)
 
     def answer_retries(self):
@@ -174,11 +173,7 @@ class Replica:
         """Apply a log entry that repeats every sale, and return its receipts, which are replays."""
         entry = entry_of_retries()
         self.store.write(Write(99, 1, 1, None, (entry,)))
-        self.store.apply([entry])
-        self.listener.until(lambda listener: listener.index == entry.index or listener.failures)
-        if self.listener.index != entry.index:
-            raise StoreFailed(self.listener.failures[0])
-        return self.listener.receipts[-1]
+        return self.store.apply([entry])[-1]
 
     def scan(self):
         """Runs one page scan now, and returns what it reports."""

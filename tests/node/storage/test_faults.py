@@ -73,8 +73,8 @@ def test_disk_failure_halts_the_store_without_acknowledging_the_write(
     assert faulty.listener.cause is not HaltCause.DAMAGED
     faulty.inject()
     faulty.store.write(Write(5, 9, 1, None, tuple(faulty.entries[3:5])))
-    faulty.store.apply(faulty.entries[3:4])
     for ask in (
+        lambda: faulty.store.apply(faulty.entries[3:4]),
         lambda: faulty.store.inquire("k"),
         lambda: faulty.store.read_log(1, 10),
         lambda: faulty.store.bind_cluster("tokyo"),
@@ -149,14 +149,13 @@ def test_row_corrupted_at_runtime_halts_the_store_on_any_read_path(stopped: Path
         "inquire": lambda: store.inquire(sale(100_002).key),
         "audit": lambda: store.audit(0).result(20),
         "export": lambda: list(store.export(0).result(20)),
+        "apply": lambda: store.apply([again]),
     }
     named = r"ledger record: the checksum of row 'T0000001.20261123.100002.0200' does not match"
     if how == "apply":
         store.write(Write(1, 1, 1, None, (again,)))
-        store.apply([again])
-    else:
-        with pytest.raises(StoreFailed, match=named):
-            reads[how]()
+    with pytest.raises(StoreFailed, match=named):
+        reads[how]()
     assert re.search(named, listener.until_failed())
 
 
@@ -170,15 +169,15 @@ def test_an_entry_that_cannot_be_applied_stops_the_store(
             raise PayloadError("unreadable")
         return receipts
 
-    monkeypatch.setattr("node.storage.rounds.apply_payload", poisoned)
+    monkeypatch.setattr("node.storage.live_ledger.apply_payload", poisoned)
     store, listener, _ = opened(tmp_path)
     entries = log(3)
     settle(store, listener, entries[:2])
     store.write(Write(3, 1, 1, None, (entries[2],)))
-    store.apply(entries[2:])
+    with pytest.raises(StoreFailed, match="PayloadError: unreadable"):
+        store.apply(entries[2:])
     assert "PayloadError: unreadable" in listener.until_failed()
     store.close()
-    assert listener.index == 2
     recovered = reopened(tmp_path)
     assert recovered.meta.applied_index < 3
 
@@ -294,7 +293,7 @@ def test_full_disk_halts_the_store_without_losing_data(tmp_path: Path) -> None:
     store.apply(faulty.entries[recovered.meta.applied_index : 3])
     store.write(Write(1, 1, 1, None, (faulty.entries[3],)))
     store.apply(faulty.entries[3:4])
-    listener.until(lambda e: e.number == 1 and e.index == 4)
+    listener.until(lambda e: e.number == 1)
 
 
 def test_cleanly_stopped_store_refuses_to_open_on_a_full_disk(

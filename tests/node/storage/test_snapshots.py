@@ -41,10 +41,9 @@ def offer_of(made: SnapshotFile) -> Offer:
 
 
 def test_snapshot_contains_only_the_ledger_at_its_index(tmp_path: Path) -> None:
-    store, listener, entries = settled_and_flushed(tmp_path, 4)
+    store, _, entries = settled_and_flushed(tmp_path, 4)
     store.write(Write(5, 7, 3, None, tuple(log(2, after=entries[-1]))))
     store.apply(log(1, after=entries[-1]))
-    listener.until(lambda e: e.index == 5)
     made = store.make_snapshot().result(20)
     assert (made.index, made.epoch) == (5, 1)
     assert made.hash == log(1, after=entries[-1])[0].hash

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import threading
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -12,11 +11,12 @@ from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
 from node.replication.interface import Write
 from node.replication.log import GENESIS_HASH, Entry
-from node.storage import Store, StoreClosed, StoreRefused
+from node.storage import Store, StoreClosed, StoreFailed, StoreRefused
 from node.storage.snapshot import freeze
 from tests.node.storage.parts import (
     RecordingListener,
     crash_image,
+    held,
     log,
     open_transaction_count,
     opened,
@@ -49,55 +49,28 @@ def test_log_and_metadata_survive_a_restart(tmp_path: Path) -> None:
 def test_queued_writes_share_one_commit(tmp_path: Path) -> None:
     store, listener, _ = opened(tmp_path)
     entries = log(21)
-    busy, go_on = threading.Event(), threading.Event()
-
-    def hold(index: int) -> None:
-        """Block the writer thread in its callback until the test continues."""
-        busy.set()
-        go_on.wait(20)
-
-    listener.on_applied = hold
-    store.write(Write(1, 1, 1, None, (entries[0],)))
-    store.apply(entries[:1])
-    assert busy.wait(20)
-    listener.on_applied = lambda index: None
-    for number, entry in enumerate(entries[1:], 2):
-        store.write(Write(number, 1, 1, None, (entry,)))
-        store.apply([entry])
-    go_on.set()
+    with held(store._database, "commit") as commit:
+        store.write(Write(1, 1, 1, None, (entries[0],)))
+        commit.await_call()
+        for number, entry in enumerate(entries[1:], 2):
+            store.write(Write(number, 1, 1, None, (entry,)))
     listener.until(lambda e: e.number == 21)
     assert store.fsyncs == 2
-    assert listener.order == ["applied 1", "persisted 1", "applied 21", "persisted 21"]
-    assert [index for index, _ in listener.receipts] == list(range(1, 22))
 
 
 def test_applied_rows_are_readable_before_they_are_flushed(tmp_path: Path) -> None:
     store, listener, _ = opened(tmp_path)
     entries = log(2)
     settle(store, listener, entries[:1])
-    seen: dict[str, Any] = {}
-
-    def look(index: int) -> None:
-        """Record the index on disk and the results of reads made right after an apply."""
-        committed = freeze(tmp_path / "disk" / "settlement.db", None)
-        seen["committed"] = committed.last.index
-        committed.close()
-        seen["inquiry"] = store.inquire(listener.receipts[-1][1][0].key)
-        seen["new"] = store.inquire(sale(100_004).key)
-        seen["admitted"] = store.admit([sale(100_004), sale(999)])
-        seen["interim"] = open_transaction_count(store)
-
-    listener.on_applied = look
     store.write(Write(2, 1, 1, None, (entries[1],)))
     store.apply(entries[1:])
-    listener.until(lambda e: e.index == 2)
-    store.close()
-    assert seen["committed"] == 0
-    assert seen["new"] is not None
-    assert seen["inquiry"] is not None
-    assert seen["admitted"][0].replayed
-    assert seen["admitted"][1] is None
-    assert seen["interim"] == 4
+    with closing(freeze(tmp_path / "disk" / "settlement.db", None)) as committed:
+        assert committed.last.index == 0
+    assert store.inquire(listener.receipts[-1][1][0].key) is not None
+    assert store.inquire(sale(100_004).key) is not None
+    repeated, new = store.admit([sale(100_004), sale(999)])
+    assert (repeated.replayed, new) == (True, None)
+    assert open_transaction_count(store) == 4
 
 
 def test_log_truncation_and_append_share_one_commit(tmp_path: Path) -> None:
@@ -146,8 +119,7 @@ def test_applying_entries_needs_no_fsync(tmp_path: Path) -> None:
     store.write(Write(1, 1, 1, None, tuple(entries)))
     listener.until(lambda e: e.number == 1)
     commits = store.fsyncs
-    store.apply(entries)
-    listener.until(lambda e: e.index == 4)
+    listener.apply(store, entries)
     assert store.fsyncs == commits
     assert store.inquire(listener.receipts[3][1][0].key) is not None
 
@@ -168,7 +140,7 @@ def test_reapplying_the_log_after_a_crash_gives_the_same_receipts_and_rows(
     store, again, recovered = opened(image)
     assert recovered.entries == tuple(entries)
     assert recovered.meta.applied_index == on_disk
-    store.apply(entries[on_disk:])
+    again.apply(store, entries[on_disk:])
     assert store.audit(9).result(20) == whole
     assert again.receipts == listener.receipts[on_disk:]
 
@@ -236,7 +208,8 @@ def test_write_that_violates_a_protocol_invariant_halts_the_store(
     if isinstance(asked, Write):
         store.write(asked)
     else:
-        store.apply(asked)
+        with suppress(StoreFailed):
+            store.apply(asked)
     assert reason in listener.until_failed()
     assert listener.number == 3
     store.close()
@@ -258,14 +231,13 @@ def test_close_finishes_queued_writes_and_rejects_later_reads(tmp_path: Path) ->
 
 def test_interim_totals_match_their_reported_index_and_time_during_apply(tmp_path: Path) -> None:
     """Running totals read while payments are applied match the log index and time they report."""
-    store, listener, _ = opened(tmp_path)
+    store, _, _ = opened(tmp_path)
     entries = log(400, commands=3)
     store.write(Write(1, 1, 1, None, tuple(entries)))
     seen: list[Interim | Refusal] = []
     for entry in entries:
         store.apply([entry])
         seen.append(store.read_interim_totals("T0000001", 1))
-    listener.until(lambda e: e.index == 400)
     seen.append(store.read_interim_totals("T0000001", 1))
     store.close()
     for read in seen:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import random
 import threading
 from contextlib import closing
 
@@ -12,7 +11,7 @@ import pytest
 
 from node import audit
 from node.ledger.commands import decode_batch
-from node.ledger.tables import MemoryStorage, Table
+from node.ledger.tables import Table
 from node.replication.interface import Write
 from node.storage import (
     AuditFailed,
@@ -25,7 +24,6 @@ from node.storage import (
     wal_drain,
 )
 from node.storage.sales import SalesReader
-from node.storage.unflushed_rows import UnflushedRows
 from node.storage.wal import frame_counts
 from tests.node.storage.parts import (
     DATABASE,
@@ -155,7 +153,8 @@ def test_held_rows_are_flushed_in_small_transactions(tmp_path):
     write = disk.flush
     disk.flush = lambda applied, changes: (indexes.append(applied), write(applied, changes))
     with closing(busy.export()):
-        busy.pay(6)
+        for _ in range(6):
+            busy.pay(1)
     until(lambda: busy.flushed == 10)
     assert indexes == [5, 6, 7, 8, 9, 10]
     assert busy.store.audit(0).result(WAIT_S).problem == ""
@@ -243,6 +242,7 @@ def test_snapshot_finishes_although_more_rows_change_than_may_be_held(tmp_path, 
     assert (made.index > 24, damage) == (True, [])
     other = Busy(tmp_path / "a2")
     other.store.install(*fetched(other.store, made, number=99))
+    other.listener.until(lambda heard: heard.number == 99)
     settle(other.store, other.listener, busy.entries[made.index :], first_number=100)
     assert other.store.audit(0).result(WAIT_S) == busy.store.audit(0).result(WAIT_S)
 
@@ -298,24 +298,3 @@ def test_damaged_frame_in_the_backlog_of_a_view_halts_the_store(tmp_path, monkey
         busy.pay(8)
         flip(wal, wal.read_bytes().index(busy.entries[-1].payload))
     assert "write-ahead log" in busy.listener.until_failed()
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_generations_always_give_the_newest_value_of_a_row(seed):
-    draw, disk, expected = random.Random(seed), MemoryStorage(), {}
-    rows = UnflushedRows(disk)
-    for step in range(200):
-        action = draw.random()
-        if action < 0.6:
-            changed = [(draw.choice("abcde"), draw.choice([b"", b"x", b"y"])) for _ in range(2)]
-            rows.put(Table.TOTAL, changed)
-            expected.update(changed)
-        elif action < 0.8:
-            rows.seal(step)
-        elif rows.sealed:
-            disk.put(Table.TOTAL, list(rows.sealed[0].changes[Table.TOTAL].items()))
-            rows.drop_oldest()
-            if not rows.sealed:
-                assert rows.changes == rows.open
-                rows = rows.compacted()
-        assert rows.get(Table.TOTAL, list("abcde")) == {k: v for k, v in expected.items() if v}

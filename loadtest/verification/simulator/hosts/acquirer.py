@@ -31,10 +31,10 @@ from node.acquirers.messages import (
     Request,
     Response,
 )
-from node.embedded.driver import Receipts
 from node.embedded.replicated_ledger import ReplicatedLedger
 from node.embedded.wiring import Wiring
 from node.ledger.commands import Outcome
+from node.storage import Receipts
 
 _ERROR_CODES: Final = ("09", "68", "91", "96")
 """In progress, timed out, issuer unavailable and malfunction."""
@@ -273,7 +273,7 @@ def _report_pending_payments(sim: SimContext, node: str, engine: ReplicatedLedge
 
     A pause at that event therefore holds the payment back until the node wakes.
     """
-    on_receipts = engine.driver.on_receipts
+    on_receipts = engine.on_receipts
 
     def report(receipts: Receipts) -> None:
         """Emit the events, then pass the receipts on."""
@@ -284,7 +284,7 @@ def _report_pending_payments(sim: SimContext, node: str, engine: ReplicatedLedge
                         sim.emit(EventKind.PENDING, node, f"{each.rrn} ({each.key})")
         on_receipts(receipts)
 
-    engine.driver.on_receipts = report
+    engine.on_receipts = report  # type: ignore[method-assign]
 
 
 def _fail_run_on_error(record: logging.LogRecord) -> bool:

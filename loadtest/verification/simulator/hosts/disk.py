@@ -103,10 +103,11 @@ class SimDisk:
         """The space that the node is told it has for its log. Only `fill` makes writes fail."""
         self.slow_ms = 0.0
         """How much longer each sync takes."""
-        self._hanging = False
+        self.is_hanging = False
+        """Whether every sync blocks."""
         self.ignored_fsync = False
-        self.log_before_rollback: list[Entry] = []
         """Whether this disk has ever ignored fsync."""
+        self.log_before_rollback: list[Entry] = []
         self.last_requested = 0
         """The number of the last requested write. Writes up to `landed` are on disk, and those up
         to `vouched` are covered by the high-water record."""
@@ -114,7 +115,7 @@ class SimDisk:
         self.began_ms = timeline.now
         self._rng = rng
         self._emit = emit
-        self._syncing: Callable[[], None] | None = None
+        self._syncing: list[Callable[[], None]] = []  # one for each thread that waits
         self._failing = False
         self._unreadable = False
         self.is_steady = False
@@ -170,7 +171,7 @@ class SimDisk:
 
         The sync will apply `effect`.
         """
-        self._syncing = effect
+        self._syncing.append(effect)
         rng = self._rng
         if self.is_steady:
             profile = _STEADY
@@ -183,10 +184,9 @@ class SimDisk:
         self.commit_seconds += seconds
         return seconds
 
-    def finish_sync(self) -> None:
-        """Complete the sync. Raises `OSError`, after which the write may or may not be durable."""
-        effect, self._syncing = self._syncing, None
-        assert effect is not None, "something was begun"
+    def finish_sync(self, effect: Callable[[], None]) -> None:
+        """Complete a sync. Raises `OSError`, after which the write may or may not be durable."""
+        self._syncing.remove(effect)
         try:
             self._check_writable()
         except OSError as problem:
@@ -201,7 +201,6 @@ class SimDisk:
         This is the high-water record.
         """
         self.mark = Mark(self.disk_id, promised, index, chain)
-        self.vouched = self.landed
 
     def commit(self, plan: TransactionPlan) -> None:
         """Apply one write transaction: truncate the log, append entries and update metadata."""
@@ -243,11 +242,11 @@ class SimDisk:
     # -- faults ------------------------------------------------------------------------------------
 
     def crash(self) -> None:
-        """Simulate power loss: the write being synced is either lost or applied in full.
+        """Simulate power loss: each write being synced is either lost or applied in full.
 
         All writes since `ignore_fsync` are lost.
         """
-        effect, self._syncing = self._syncing, None
+        effects, self._syncing = self._syncing, []
         if self._before is not None:
             self.log_before_rollback = self.entries
             self.meta, self.entries, self.rows, self.parts = self._before
@@ -255,8 +254,10 @@ class SimDisk:
             self.flipped.clear()  # the entries that they stood for may be gone
             self.landed = self.vouched
             self._emit(EventKind.VANISHED, self.name, "writes whose fsync was ignored")
-        elif effect is not None and self._rng.random() < 0.5:
-            effect()
+        else:
+            for effect in effects:
+                if self._rng.random() < 0.5:
+                    effect()
         requested, landed = self.last_requested - self.vouched, self.landed - self.vouched
         if requested and not landed:
             self._emit(EventKind.VANISHED, self.name, f"{requested} writes")
@@ -318,19 +319,9 @@ class SimDisk:
 
     def hang(self, hanging: bool) -> None:
         """Turn on or off the fault that makes every fsync block indefinitely."""
-        self._hanging = hanging
+        self.is_hanging = hanging
         if hanging:
             self._emit(EventKind.DISK_SLOW, self.name, "it hangs")
-
-    @property
-    def is_syncing(self) -> bool:
-        """Whether a sync is in progress."""
-        return self._syncing is not None
-
-    @property
-    def is_stuck(self) -> bool:
-        """Whether a sync is in progress and blocked."""
-        return self._hanging and self.is_syncing
 
     def ignore_fsync(self) -> None:
         """Start faking fsync, so that the next crash rolls the disk back to its current state.
@@ -345,7 +336,7 @@ class SimDisk:
     def repair(self) -> None:
         """Clear all faults, make syncs steady and make all acknowledged writes durable."""
         self.is_steady = True
-        self.is_full = self._failing = self._unreadable = self._hanging = False
+        self.is_full = self._failing = self._unreadable = self.is_hanging = False
         self.slow_ms = 0.0
         self._before = None
 

@@ -29,7 +29,8 @@ from loadtest.verification.simulator.hosts.observer import ObservedReplica
 from loadtest.verification.simulator.hosts.processor import SimProcessor
 from loadtest.verification.simulator.hosts.store import SimStore
 from loadtest.verification.simulator.loop import VirtualLoop
-from node.embedded.driver import Driver, Progress
+from node.embedded.driver import Driver
+from node.embedded.snapshots import Progress
 from node.embedded.wiring import Environment, Wiring
 from node.group_commit import FixedPacer
 from node.replication.interface import Event, HaltCause, PeerRefused

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import random
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
@@ -16,6 +15,7 @@ from typing import Final
 import msgspec
 
 from loadtest.verification.simulator.hosts.disk import SimDisk, SimSnapshot, SnapshotContents
+from loadtest.verification.simulator.hosts.disk_thread import DiskThread
 from loadtest.verification.simulator.loop import VirtualLoop
 from loadtest.verification.simulator.plan import DiskProfile
 from node.ledger.tables import LedgerStorage, MemoryStorage
@@ -25,6 +25,7 @@ from node.replication.messages import Offer
 from node.storage import (
     FULL,
     Listener,
+    Receipts,
     SnapshotDamaged,
     SnapshotFailed,
     SnapshotFile,
@@ -36,16 +37,15 @@ from node.storage import (
     recovery,
     snapshot,
 )
+from node.storage.confirmations import Confirmations
+from node.storage.disk import Step
 from node.storage.errors import StoreDamaged
+from node.storage.ledger_tables import PendingRows
 from node.storage.requests import InstallFile, Request, Stop, fail_pending_reads
 from node.storage.rounds import WriteScheduler
 from node.storage.snapshot import FrozenLedger
 from node.storage.space import Space
 
-_WAKE_S: Final = 0.0001
-"""Maximum wake-up latency of the writer thread."""
-_STUCK_S: Final = 0.01
-"""How often to check whether a hung sync has returned."""
 _EARLY: Final = 0.1
 """The probability that the writer takes only part of its queue."""
 _FLUSH_ROWS: Final = (4, 16, 64, 256)
@@ -59,10 +59,23 @@ _SCAN_S: Final = (0.1, 3.0)
 """Min and max time until the background scan reaches damaged data."""
 
 
+class _SimConfirmations(Confirmations):
+    """Confirms commits on a simulated thread, whose syncs overlap those of the writer."""
+
+    thread: DiskThread
+
+    def wait(self) -> None:
+        """Do nothing: the simulated writer lets time pass after each such step."""
+
+    def _wake(self) -> None:
+        self.thread.wake()
+
+
 class SimStore(Storage):
     """A node's storage layer on a simulated disk, using the real write ordering.
 
-    Each write step becomes durable after a delay, unless the process crashes first.
+    Each write step becomes durable after a delay, unless the process crashes first. Entries are
+    applied by the real code too, in no virtual time.
     """
 
     def __init__(
@@ -89,28 +102,38 @@ class SimStore(Storage):
         self.disk = disk
         self._loop = loop
         self._rng = rng
-        self._profile = profile
+        self._confirmations = _SimConfirmations(disk)
+        flush_rows = rng.choice(_FLUSH_ROWS)
         rounds = WriteScheduler(
             disk,
             recovered.end,
             recovered.stamp_ms,
             lambda: not self._queue,
-            flush_rows=rng.choice(_FLUSH_ROWS),
+            self._confirmations,
+            flush_rows=flush_rows,
+            idle_flush_rows=rng.randint(flush_rows // 4, flush_rows),
             prune_entries=rng.choice(_PRUNE_ENTRIES),
         )
-        rounds.changing = nullcontext()  # single-threaded, so no lock
+        rounds.ledger.changing = nullcontext()  # single-threaded, so no lock
         super().__init__(disk.name, file, rounds)
         self._queue: deque[Request] = deque()
-        self._steps: Iterator[partial[None]] = iter(())
-        self._next: asyncio.TimerHandle | None = None
+        self._applied_entries: dict[int, Entry] = {}  # the disk may not have them yet
+        start_thread = partial(DiskThread, disk, loop, rng, profile, on_error=self._fail)
+        self._writer = start_thread(self._write)
+        self._confirmations.thread = start_thread(self._confirm)
         self._started = False
 
     def start(self, listener: Listener) -> None:
         """Start the writer and the background scan, reporting completed writes to `listener`."""
-        self._rounds.listener = listener
+        self._confirmations.listener = listener
         self._started = True
-        self._wake_writer()
+        self._writer.wake()
         self.schedule_scan()
+
+    def apply(self, entries: Sequence[Entry]) -> Receipts:
+        """Apply committed entries, and keep them for `copy_contents`."""
+        self._applied_entries.update((entry.index, entry) for entry in entries)
+        return super().apply(entries)
 
     @property
     def space(self) -> Space:
@@ -133,7 +156,7 @@ class SimStore(Storage):
             for _ in log_table.verify_chain(self.disk.log_after(0), self.disk.meta.base):
                 pass
 
-    # -- the writer thread -----------------------------------------------------------------------
+    # -- the threads that write ------------------------------------------------------------------
 
     def _enqueue(self, request: Request) -> None:
         """Queue a request for the simulated writer thread."""
@@ -143,37 +166,23 @@ class SimStore(Storage):
             write = request if isinstance(request, Write) else request.install
             self.disk.last_requested = write.number
         self._queue.append(request)
-        if self._started and self._next is None:
-            self._wake_writer()
+        if self._started:
+            self._writer.wake()
 
-    def _wake_writer(self) -> None:
-        """Schedule the simulated writer thread's next turn after a short random delay."""
-        self._next = self._loop.call_later(self._rng.random() * _WAKE_S, self._writer_tick)
+    def _write(self) -> Iterator[Step | None]:
+        """Yield the writer's steps until it has nothing to do, and None while it must wait."""
+        while not self._rounds.stopped and (self._queue or self._rounds.has_background_work):
+            for step in self._rounds.work(self._dequeue_requests()):
+                yield None if step.func == self._confirmations.wait else step
+        self.disk.landed = self.disk.last_requested  # also the writes that changed nothing
 
-    def _writer_tick(self) -> None:
-        """Advance the simulated writer thread, and schedule its next turn."""
-        seconds = _STUCK_S if self.disk.is_stuck else self._advance_writer()
-        self._next = None if seconds is None else self._loop.call_later(seconds, self._writer_tick)
-
-    def _advance_writer(self) -> float | None:
-        """Finish the disk's fsync and start the next; return its duration, or None if idle."""
-        try:
-            if self.disk.is_syncing:
-                self.disk.finish_sync()
-            step = next(self._steps, None)
-            while step is None:
-                if self._rounds.stopped or not (self._queue or self._rounds.prunable):
-                    self.disk.landed = self.disk.vouched = self.disk.last_requested
-                    return None
-                self._steps = self._rounds.work(self._dequeue_requests())
-                step = next(self._steps, None)
-        except Exception as problem:
-            self._fail(problem)
-            return None
-        seconds = self.disk.begin_sync(step, self._profile)
-        if step.func == self.disk.install:
-            seconds += self._rng.uniform(0.0, self._profile.install_ms) / 1000
-        return seconds
+    def _confirm(self) -> Iterator[Step]:
+        """Yield the syncs of the high-water record, and note which writes each one covers."""
+        for step in self._confirmations.work():
+            landed = self.disk.landed
+            yield step
+            self.disk.vouched = landed
+        self.disk.vouched = self.disk.landed
 
     def _dequeue_requests(self) -> list[Request]:
         """Pop and return all queued disk requests, or occasionally only the oldest few."""
@@ -182,20 +191,14 @@ class SimStore(Storage):
             count = self._rng.randrange(1, count)
         return [self._queue.popleft() for _ in range(count)]
 
-    def _drain_queue(self) -> None:
-        """Complete all queued requests without advancing time."""
-        if self._next is not None:
-            self._next.cancel()
-            self._next = None
-        while self._advance_writer() is not None:
-            pass
-
     def _fail(self, problem: Exception) -> None:
         """Mark the store as failed, fail its pending requests and notify the listener."""
         self._failure_cause = errors.cause_of_write_failure(problem, self._file)
         self._failure = errors.describe_for_operator(problem, self._file)
+        self._writer.stop()
+        self._confirmations.thread.stop()
         self._fail_pending_requests()
-        self._rounds.listener.failed(self._failure, self._failure_cause)
+        self._confirmations.listener.failed(self._failure, self._failure_cause)
 
     def _fail_pending_requests(self) -> None:
         """Fail the queued and in-progress store requests, because the store has stopped."""
@@ -207,7 +210,9 @@ class SimStore(Storage):
         if not self._closed:
             if not self._failure:  # a failed writer has already stopped
                 self._enqueue(Stop())
-                self._drain_queue()
+                while not (self._rounds.stopped or self._failure):
+                    self._writer.advance()
+                    self._confirmations.thread.advance()
             self._closed = True
             self._fail_pending_requests()
 
@@ -215,7 +220,7 @@ class SimStore(Storage):
 
     def _start_snapshot(self) -> Future[SnapshotFile]:
         """Start creating a snapshot of the current ledger."""
-        return self._read_at(0, self.copy_contents, self._build_snapshot)
+        return self._read_at(0, self._freeze, self._build_snapshot)
 
     def _build_snapshot(self, frozen: FrozenLedger) -> SnapshotFile:
         """Return an in-memory snapshot of a ledger copy; `SnapshotFailed` if the disk is full."""
@@ -275,30 +280,32 @@ class SimStore(Storage):
 
     def copy_rows(self) -> MemoryStorage:
         """Return a copy of the current ledger rows, even if the store has failed."""
-        return MemoryStorage(self._rounds.rows)
+        return MemoryStorage(PendingRows(self.disk.rows, self._ledger.changes))
 
     def copy_contents(self) -> FrozenLedger:
         """Return a copy of the current log and ledger, even if the store has failed."""
-        applied = self._rounds.applied
-        log = self.disk.entries[:applied]
-        for entry in self._rounds.plan.entries:
-            if entry.index <= applied:
-                log[entry.index - 1 : entry.index] = [entry]  # applied just before it is written
+        return self._copy_at(self._ledger.applied, self.copy_rows())
+
+    def _copy_at(self, applied: int, rows: MemoryStorage) -> FrozenLedger:
+        """Return `rows` as a ledger, with the log up to the index `applied`."""
         meta = msgspec.structs.replace(self.disk.meta, applied_index=applied)
-        last = log[-1] if log else self.disk.entry_at(0)
-        entries = log[meta.prune_index :]
-        return FrozenLedger(meta, last, self.copy_rows(), lambda: iter(entries), lambda: None)
+        entries = [
+            self._applied_entries.get(index) or self.disk.entry_at(index)
+            for index in range(meta.prune_index + 1, applied + 1)
+        ]
+        last = entries[-1] if entries else self.disk.entry_at(applied)
+        return FrozenLedger(meta, last, rows, lambda: iter(entries), lambda: None)
 
     @contextmanager
     def _open_rows(self) -> Iterator[LedgerStorage]:
         """Yield the ledger's rows for reading; a read error fails the store."""
         self._check_open()
         with self.halt_on_read_error():
-            yield self._rounds.rows
+            yield PendingRows(self.disk.rows, self._ledger.changes)
 
     def _freeze(self) -> FrozenLedger:
-        """Return a point-in-time copy of the log and ledger that later writes do not change."""
-        return self.copy_contents()
+        """Return a point-in-time copy of the log and the ledger on disk."""
+        return self._copy_at(self.disk.meta.applied_index, MemoryStorage(self.disk.rows))
 
     def _run_in_background(self, work: Callable[[], None]) -> None:
         """Run `work` after a random delay, as a background thread would."""

@@ -66,7 +66,7 @@ class StoreHarness:
         """Write and apply each log entry, advancing virtual time after each."""
         for number, entry in enumerate(entries, first_number):
             self.store.write(Write(number, entry.epoch, 1, None, (entry,)))
-            self.store.apply([entry])
+            self.receipts += self.store.apply([entry])
             self.run(20.0)
 
     def audit(self) -> AuditReport:
@@ -78,10 +78,6 @@ class StoreHarness:
     def persisted(self, number: int) -> None:
         """Record the store's notification that write `number` is durable."""
         self.notifications.append(f"persisted {number}")
-
-    def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
-        """Record the receipts of the entries that the store has applied."""
-        self.receipts += receipts
 
     def failed(self, reason: str, cause: object) -> None:
         """Record the store's notification that it has failed."""
@@ -113,7 +109,8 @@ def test_simulated_and_real_store_build_the_same_ledger(tmp_path: Path) -> None:
         for number, entry in enumerate(entries, 1):
             for store in (real, harness.store):
                 store.write(Write(number, 1, 1, None, (entry,)))
-                store.apply([entry])
+            ear.apply(real, [entry])
+            harness.receipts += harness.store.apply([entry])
         ear.until(lambda heard: heard.number == len(entries))
         harness.run(10_000.0)
         assert harness.audit() == real.audit(0).result(parts.WAIT_S)
@@ -147,12 +144,13 @@ def test_simulated_and_real_store_recover_the_same_state_after_random_writes(
         ready = entries[applied : draw.randint(applied, len(entries))]
         for store in (real, harness.store):
             store.write(Write(number, epoch, number // 7, cut, tuple(new)))
-            store.apply(ready)
             store.prune(applied // 2)
+        ear.apply(real, ready)
+        harness.receipts += harness.store.apply(ready)
         applied += len(ready)
         if draw.random() < 0.5:
             harness.run(5.0)
-    ear.until(lambda heard: heard.number == number and heard.index == applied)
+    ear.until(lambda heard: heard.number == number)
     harness.run(10_000.0)
     for audited in (harness.audit(), real.audit(0).result(parts.WAIT_S)):
         assert audited.problem == ""  # and now the ledger's rows are on both disks
