@@ -45,6 +45,10 @@ class ReplicaDriver(Protocol):
 
     replica: Replica
 
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the replica hears of its writes late, because it has many entries to apply."""
+
     def now_ms(self) -> float:
         """Return the replica's clock in milliseconds."""
 
@@ -223,6 +227,9 @@ class HealthMonitor:
             self._commits += commits
             return 1000 * (self._commit_s - before_s) / commits
         state = self._state
+        is_in_sync = state.configuration is not None and state.me in state.configuration.members
+        if not is_in_sync or self._driver.is_catching_up:
+            return None  # a backlog's writes wait for the CPU, and not for the disk
         pending_ms = self._driver.now_ms() - state.disk_done_at
         is_writing = state.writes_persisted < state.writes_issued
         return pending_ms if is_writing and pending_ms >= PENDING_MS else None
