@@ -14,7 +14,7 @@ from functools import partial
 from coordinator import superseded
 from coordinator.election.cold_start import RESUME_EVENT
 from coordinator.event_log import write_event
-from coordinator.keyvalue import Unavailable
+from coordinator.keyvalue import OutcomeUnknown, Unavailable
 from coordinator.monitor.settings import Mode, Switching
 from coordinator.records import EventRecord
 from deploy.clusters.cluster_status import read_records
@@ -326,7 +326,7 @@ class LastSiteSimulation(World):
 
         async def until_answered():
             while True:
-                with suppress(Unavailable, CallFailed):
+                with suppress(Unavailable, OutcomeUnknown, CallFailed):
                     return await work()
 
         loop, tasks = self.operator.loop, []
