@@ -169,7 +169,7 @@ class LastingFaults:
     def _run_slow_leader_round(
         self, cluster: sufficiency.ClusterState, payments: deadlines.TimedPayments
     ) -> Exemption | None:
-        """Heal everything, slow down the leader's disk, and require payments on time (H3)."""
+        """Heal everything, slow down the leader's disk, and require a handover (H3)."""
         world = self._world
         leader = world.leader()
         with self._healed(cluster.members - {leader}) as judge:
@@ -178,7 +178,8 @@ class LastingFaults:
             if judge.exemption or world.leader() != leader:
                 return self._run_round(payments)
             self._inject(leader, FaultKind.DISK_SLOW, _SLOW_LEADER_SYNC_MS)
-            return self._require_payments(judge, payments, f"{self._describe_round()} slow leader")
+            kind = f"{self._describe_round()} slow leader"
+            return self._require_payments(judge, payments, kind, must_leave=leader)
 
     def _run_slow_site_round(
         self, cluster: sufficiency.ClusterState, payments: deadlines.TimedPayments
@@ -195,7 +196,7 @@ class LastingFaults:
             for name in world.setup.sites[cluster.active_site]:
                 self._inject(name, FaultKind.DISK_SLOW, sync_ms)
             kind = f"{self._describe_round()} slow site"
-            return self._require_payments(judge, payments, kind, slow_site=cluster.active_site)
+            return self._require_payments(judge, payments, kind, must_leave=cluster.active_site)
 
     def _choose_set(self, cluster: sufficiency.ClusterState) -> frozenset[str]:
         """Return a random sufficient set, which is usually minimal; empty if there is none."""
@@ -309,13 +310,13 @@ class LastingFaults:
         judge: ExemptionJudge,
         payments: deadlines.TimedPayments,
         kind: str,
-        slow_site: str = "",
+        must_leave: str = "",
     ) -> Exemption | None:
         """Count a round of this `kind` as passed, or return its exemption. Raises `Violation`.
 
         Slow members are an exemption only if stopping them restores service, as L3 promises.
         """
-        exemption = self._wait_for_payments(judge, payments, slow_site)
+        exemption = self._wait_for_payments(judge, payments, must_leave)
         if exemption is Exemption.SLOW_MEMBER:
             for name in sorted(judge.find_slow_nodes()):
                 self._world.nodes[name].disk.repair()  # a stop loses no acknowledged write
@@ -326,12 +327,12 @@ class LastingFaults:
         return exemption
 
     def _wait_for_payments(
-        self, judge: ExemptionJudge, payments: deadlines.TimedPayments, slow_site: str = ""
+        self, judge: ExemptionJudge, payments: deadlines.TimedPayments, must_leave: str = ""
     ) -> Exemption | None:
         """Run until payments meet L2, or return why they need not. Raises `Violation`.
 
         Payments are offered only after the faults have had time to take effect. None counts while
-        `slow_site` is active.
+        the slow node or site `must_leave` leads, although the other nodes may hide it (D4).
         """
         world, timings = self._world, self._world.setup.timings
         began = world.timeline.now
@@ -344,9 +345,9 @@ class LastingFaults:
         while missing := (
             deadlines.why_too_late(offered) or acquirer_checks.why_not_approving(world, since)
         ):
-            if judge.read_cluster().active_site == slow_site:
+            if must_leave and must_leave in (judge.read_cluster().active_site, world.leader()):
                 offered.clear()
-                missing = f"the slow site {slow_site} was not replaced"
+                missing = f"the slow node or site {must_leave} was not replaced"
             if judge.poll_slow_member():
                 return Exemption.SLOW_MEMBER
             has_extra_time |= self._needs_extra_time(judge)
