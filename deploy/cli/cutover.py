@@ -92,7 +92,7 @@ def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -
 
 
 @click.command("next")
-@click.argument("step", metavar="[STEP]", required=False, type=click.Choice([*map(str, STEPS)]))
+@click.argument("step", metavar="[STEP]", required=False, type=params.Choice([*map(str, STEPS)]))
 @topology_option
 @json_option
 @click.option("--instead", is_flag=True, help="Take over another operator's interrupted step.")

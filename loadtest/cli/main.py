@@ -12,7 +12,6 @@ from coordinator.runtime.installation import build_version, doc_path
 from deploy.cli.language import language_option
 from deploy.cli.root_group import Entry, RootGroup, Suggestion, help_all_option
 from deploy.environment import drop_grpc_variables
-from deploy.signals import interrupt_on_signals
 from deploy.state import IS_CHECKOUT, STATE
 from loadtest.cli.guesses import GUESSES
 from loadtest.cli.printers import PRINTERS
@@ -427,4 +426,6 @@ def main(context: click.Context) -> None:
     """Kessai is a settlement cluster that proves its own failover, and a test harness for your own
     payment system.
     """
+    from deploy.signals import interrupt_on_signals  # `--help` does not need it
+
     context.with_resource(interrupt_on_signals())
