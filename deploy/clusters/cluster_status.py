@@ -29,6 +29,7 @@ from coordinator.records import (
     PauseRecord,
     ReportRecord,
 )
+from coordinator.runtime.interrupts import interrupts_held
 from coordinator.superseded import is_superseded
 from coordinator.tls.identity import Role
 from deploy.clusters import etcd_client, etcd_health, patience
@@ -414,7 +415,9 @@ def fetch_status(
     """
     while True:
         sent_at = time.monotonic()
-        with patience.patiently(0):
+        # An interrupt could leave the import lock held while the snapshot's threads wait for it.
+        # Holding it costs little, because an interrupted snapshot would await those threads too.
+        with patience.patiently(0), interrupts_held():
             status, problem = _take_snapshot(topology, timeout_s, role)
         if problem is None:
             patience.current().record_answer()

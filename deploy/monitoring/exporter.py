@@ -87,9 +87,7 @@ def serve(topology: Topology, address: str) -> Iterator[None]:
     if tls := topology.credentials(Role.WATCHER):
         tls.check()
     collector = AlarmCollector(lambda: fetch_status(topology, _STATUS_TIMEOUT_S, Role.WATCHER))
-    # An interrupt here could be swallowed by gRPC's finalizers, or leave the import lock held while
-    # the query's threads wait for it.
-    with interrupts_held():
+    with interrupts_held():  # gRPC's finalizers could swallow an interrupt
         collector.collect()  # report unusable credentials now, not in every scrape
     registry = CollectorRegistry(support_collectors_without_names=True)  # for `name[]`
     registry.register(collector)
