@@ -52,6 +52,10 @@ class _Receipts(Record, frozen=True):
     earlier: dict[str, int]
 
 
+def _revision_of(stored: KeyValue | None) -> int:
+    return stored.mod_revision if stored else 0
+
+
 def _revisions_by_token(stored: KeyValue | None) -> dict[str, int]:
     """Return the revision at which each recent write has committed, oldest first."""
     if stored is None or (receipts := _Receipts.from_json(stored.value)) is None:
@@ -82,16 +86,16 @@ class PatientEtcd:
         if all(isinstance(each, Get) for each in then):
             return await self._repeat(lambda: self._etcd.transact(guards, then, otherwise))
         key, token = self._keys.receipts, secrets.token_hex(8)
-        stored = (await self.transact((), [Get(key)])).found.get(key)
+        stored = await self._read_receipts()
         is_change = not all(each.key.startswith(self._keys.events) for each in then)
         while True:
-            guard = Unchanged(key, stored.mod_revision if stored else 0)
+            guard = Unchanged(key, _revision_of(stored))
             receipt = Put(key, _Receipts(token, _revisions_by_token(stored)).to_json())
             effect_before = self._patience.effect
             if is_change:
                 patience.begin_change()
             try:
-                outcome = await self._write(
+                outcome, is_repeat = await self._write(
                     [*guards, guard], [*then, receipt], [*otherwise, Get(key)]
                 )
             except (Unavailable, Refused):
@@ -100,12 +104,18 @@ class PatientEtcd:
             if outcome.succeeded:
                 return outcome
             stored = outcome.found.pop(key, None)
-            if revision := _revisions_by_token(stored).get(token):
-                return Outcome(succeeded=True, revision=revision, found={})
+            if is_repeat and _revision_of(stored) == guard.mod_revision:
+                stored = await self._stop_copies(stored)  # the write's own guards may hold again
+            revisions = _revisions_by_token(stored)
+            if token in revisions:
+                return Outcome(succeeded=True, revision=revisions[token], found={})
+            is_full = len(revisions) == _RECEIPTS_KEPT
+            if is_repeat and is_full and min(revisions.values()) > guard.mod_revision:
+                raise OutcomeUnknown("too many other commands wrote while etcd did not answer")
             self._patience.effect = effect_before
-            if guard.mod_revision == (stored.mod_revision if stored else 0):
+            if _revision_of(stored) == guard.mod_revision:
                 return outcome
-            # Another command has written meanwhile, which also stops the copies sent so far.
+            # The receipts have changed meanwhile, which also stops the copies sent so far.
 
     async def put(self, key: str, value: bytes, lease: int = 0) -> int:
         """Write a key at most once, and return its revision."""
@@ -123,12 +133,34 @@ class PatientEtcd:
         """Revoke a lease. `LeaseGone` may mean that an earlier attempt has done so."""
         await self._repeat(lambda: self._etcd.revoke(lease), is_write=True)
 
+    async def _read_receipts(self) -> KeyValue | None:
+        key = self._keys.receipts
+        return (await self.transact((), [Get(key)])).found.get(key)
+
+    async def _stop_copies(self, stored: KeyValue | None) -> KeyValue | None:
+        """Keep every write that expects these receipts from committing, and return the new ones."""
+        key = self._keys.receipts
+        receipt = Put(key, _Receipts(secrets.token_hex(8), _revisions_by_token(stored)).to_json())
+        try:
+            await self._write([Unchanged(key, _revision_of(stored))], [receipt], ())
+            return await self._read_receipts()
+        except (Unavailable, Refused) as problem:
+            raise OutcomeUnknown(str(problem)) from problem
+
     async def _write(
         self, guards: Sequence[Unchanged], then: Sequence[Operation], otherwise: Sequence[Operation]
-    ) -> Outcome:
-        return await self._repeat(
-            lambda: self._etcd.transact(guards, then, otherwise), is_write=True
-        )
+    ) -> tuple[Outcome, bool]:
+        """Return a transaction's outcome, and whether an earlier copy got no answer."""
+        copies = 0
+
+        async def send() -> Outcome:
+            """Send one copy."""
+            nonlocal copies
+            copies += 1
+            return await self._etcd.transact(guards, then, otherwise)
+
+        outcome = await self._repeat(send, is_write=True)
+        return outcome, copies > 1
 
     async def _repeat(
         self, request: Callable[[], Awaitable[_Result]], *, is_write: bool = False

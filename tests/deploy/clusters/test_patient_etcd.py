@@ -4,7 +4,15 @@ import time
 
 import pytest
 
-from coordinator.keyvalue import OutcomeUnknown, Put, QuotaExceeded, Refused, Unavailable, Unchanged
+from coordinator.keyvalue import (
+    Delete,
+    OutcomeUnknown,
+    Put,
+    QuotaExceeded,
+    Refused,
+    Unavailable,
+    Unchanged,
+)
 from coordinator.records import Keys
 from deploy.clusters import patience
 from deploy.clusters.patience import Effect, patiently
@@ -48,11 +56,40 @@ async def test_write_commits_once_although_another_command_writes_meanwhile(has_
     assert [change.mod_revision for change in etcd.state.since(0, "mine")] == [revision]
 
 
+async def test_write_is_not_repeated_once_later_receipts_may_have_displaced_its_own():
+    async def lose_reply(commit):
+        commit()
+        for _ in range(150):  # as when a restore publishes its revocations
+            await PatientEtcd(Etcd(state=etcd.state), "c").put("other", b"")
+        raise OutcomeUnknown("timed out")
+
+    etcd = Etcd(lose_reply)
+    with patiently(), pytest.raises(OutcomeUnknown):
+        await PatientEtcd(etcd, "c").put("mine", b"")
+    assert len(etcd.state.since(0, "mine")) == 1
+
+
 async def test_write_whose_own_guard_fails_has_no_effect():
     etcd = Etcd(OutcomeUnknown("timed out"))
     with patiently() as command:
         outcome = await PatientEtcd(etcd, "c").transact([Unchanged("key", 7)], [Put("key", b"")])
     assert (outcome.succeeded, outcome.found, command.effect) == (False, {}, Effect.NONE)
+
+
+async def test_delayed_copy_of_a_refused_write_cannot_commit_once_its_guard_holds_again():
+    delayed = []
+
+    async def delay(commit):
+        delayed.append(commit)
+        raise OutcomeUnknown("timed out")
+
+    etcd = Etcd(delay)
+    etcd.state.transact((), [Put("key", b"theirs")])
+    with patiently():
+        outcome = await PatientEtcd(etcd, "c").transact([Unchanged("key", 0)], [Put("key", b"")])
+    assert not outcome.succeeded
+    etcd.state.transact((), [Delete("key")])  # an expired lease or 0.8.0 leaves no receipt
+    assert not delayed.pop()().succeeded
 
 
 @pytest.mark.parametrize(
