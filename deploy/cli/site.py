@@ -111,7 +111,9 @@ def _switch_over(topology: Topology, to: str, *, dry_run: bool, yes: bool, as_js
     site_switch.check_site(topology, to)
     current = fetch_status(topology)
     unchanged = {"changed": False, "from_site": current.active_site, "to_site": to}
-    if current.leader and current.active_site == to:
+    if current.active_site == to and (current.leader or not dry_run):
+        if not current.leader:  # as when a switchover is repeated before it has ended
+            site_switch.await_active_site(topology, to)
         print_result(as_json, unchanged, f"site {to} is already active")
         return
     current.require_records()

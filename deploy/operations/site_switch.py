@@ -16,7 +16,7 @@ from coordinator import site_switch
 from coordinator.configuration import SwitchRefused, plan_switchover
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.runtime.clocks import new_event_stamp
-from deploy.clusters import cluster_status, patience
+from deploy.clusters import ClusterNotReady, cluster_status, patience
 from deploy.clusters.cluster_status import record_event, with_etcd
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of
 from deploy.operations.leader_requests import Attempts, await_leader, was_busy
@@ -70,9 +70,9 @@ def switch(
     began = time.monotonic()
     from_site = next(site.name for site in topology.sites if site.name != to)
     leader = _leader(topology)
-    after = None
+    after, is_direct = None, False
     if leader is None:
-        _switch_directly_in_etcd(topology, to, by, report)
+        is_direct = _switch_directly_in_etcd(topology, to, by, report)
     else:
         with suppress(EtcdRequestError):  # the event is best effort
             why = f"asked {leader.node} to switch to site {to}"
@@ -82,7 +82,7 @@ def switch(
     on_switched()
     after = after or await_leader_in(topology, to, wait_s, None)
     took_ms = _elapsed_ms(began)
-    return SwitchoverResult(from_site, to, after.node, after.epoch, took_ms, direct=leader is None)
+    return SwitchoverResult(from_site, to, after.node, after.epoch, took_ms, direct=is_direct)
 
 
 def _switch_through_leader(
@@ -153,6 +153,15 @@ def check_site(topology: Topology, to: str) -> None:
         raise SwitchRefused(f"{to} is the only site: there is none to switch to")
 
 
+def await_active_site(topology: Topology, site: str) -> None:
+    """Wait until a leader serves in `site`, which is already active. Raises `ClusterNotReady`."""
+    leader = await_leader(topology, WAIT_S)
+    if leader is None or leader.active_site != site:
+        raise ClusterNotReady(
+            f"site {site} was already active, but no node serves there: see `kessai status`"
+        )
+
+
 def await_leader_in(
     topology: Topology, site: str, wait_s: float, before: NodeStatus | None
 ) -> NodeStatus:
@@ -183,8 +192,8 @@ def await_leader_in(
 
 def _switch_directly_in_etcd(
     topology: Topology, to: str, by: str, report: Callable[[str], None]
-) -> None:
-    """Write a site switchover directly to etcd, because no leader is reachable."""
+) -> bool:
+    """Write a site switchover directly to etcd. Return False if someone else has made it."""
     report("no leader is reachable: writing the switchover to etcd directly")
     why = f"{by} asked for it, and no leader answered"
     try:
@@ -197,12 +206,13 @@ def _switch_directly_in_etcd(
     except SwitchRefused as problem:
         if _is_active(topology, to):  # by an earlier command, or by a coordinator
             report(f"site {to} is already active; waiting for its leader")
-            return
+            return False
         raise SwitchRefused(
             f"{problem.reason} (no leader is reachable; as a last resort, --allow-data-loss "
             f"shows what would be lost)"
         ) from problem
     report(f"site {to} is active since revision {made.revision}; waiting for its leader")
+    return True
 
 
 def _leader(topology: Topology) -> NodeStatus | None:

@@ -19,7 +19,7 @@ from deploy.topology import DEFAULT, load
 from kessai import main
 from kessai_wire.control_pb2 import FinishUpgradeReply, MoveReply
 from tests.deploy.cli import fake_cluster
-from tests.deploy.cli.changing_commands import CHANGING, OTHERS, Case, before_switch
+from tests.deploy.cli.changing_commands import CHANGING, OTHERS, Case, before_switch, without_site_a
 from tests.deploy.cli.fake_cluster import FakeCluster, Fault, Sequel
 
 NOTHING, DONE, POSSIBLE = "Nothing was changed.", "The change was made.", "may still take effect"
@@ -203,6 +203,22 @@ def test_move_that_the_leader_keeps_giving_up_may_still_take_effect(run, command
     ended = run(Case(command, prepare=give_up))
     assert (ended.exit_code, POSSIBLE in ended.output) == (1, True)
     assert ended.cluster.etcd.waited_s < patience.TIMEOUT_S + 2
+
+
+def test_switch_to_the_active_site_changes_nothing_although_no_leader_serves(run):
+    ended = run(Case("site switch", "--to a", prepare=without_site_a))
+    assert (ended.exit_code, ended.after) == (1, ended.before)
+    assert ended.output.endswith(f"{NOTHING}\n")
+
+
+def test_switch_to_the_active_site_awaits_its_leader_and_reports_no_change(run):
+    def elect_slowly(cluster, patch):
+        statuses = cluster.statuses
+        cluster.statuses = lambda: statuses() if cluster.etcd.waited_s > 5 else {}
+
+    ended = run(Case("site switch", "--to a --json", prepare=elect_slowly))
+    assert (ended.exit_code, ended.cluster.events()) == (0, [])
+    assert json.loads(ended.output[ended.output.index("{") :])["changed"] is False
 
 
 def test_cutover_rejects_an_unknown_step(run):
