@@ -14,6 +14,7 @@ import _thread
 import contextvars
 import os
 import queue
+import sys
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -36,10 +37,12 @@ def call_off_main_thread(work: Callable[[], T], cancel: Callable[[], None]) -> T
     """Call `work` where no signal handler runs, and return its result or raise its exception.
 
     If a handler raises meanwhile, call `cancel` and pass that exception on without waiting.
+    The main thread does the work itself if no other can, as while Python exits.
     """
-    if threading.current_thread() is not threading.main_thread():
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    worker = _take_worker() if is_main_thread else None
+    if worker is None:
         return work()
-    worker = _IDLE_WORKERS.pop() if _IDLE_WORKERS else _Worker()
     outcome: queue.SimpleQueue[_Outcome] = queue.SimpleQueue()
     try:
         worker.jobs.put((partial(contextvars.copy_context().run, work), outcome))  # for tracing
@@ -51,6 +54,15 @@ def call_off_main_thread(work: Callable[[], T], cancel: Callable[[], None]) -> T
         raise problem
     returned: T = result
     return returned
+
+
+def _take_worker() -> _Worker | None:
+    if sys.is_finalizing():  # daemon threads no longer run
+        return None
+    try:
+        return _IDLE_WORKERS.pop() if _IDLE_WORKERS else _Worker()
+    except RuntimeError:  # the process may start no more threads
+        return None
 
 
 def _await_outcome(outcome: queue.SimpleQueue[_Outcome]) -> _Outcome:

@@ -168,3 +168,26 @@ def test_work_sees_the_callers_context_and_raises_in_the_caller():
         call_off_main_thread(span.get, pytest.fail)
     span.set("checkout")
     assert call_off_main_thread(span.get, pytest.fail) == "checkout"
+
+
+@pytest.mark.soak(ci=True)
+def test_call_from_a_finalizer_ends_while_python_exits():
+    script = (
+        "import os; from kessai_client.interrupts import call_off_main_thread as call\n"
+        "class Checkout:\n"
+        "    def __del__(self, call=call, write=os.write):\n"
+        "        call(lambda: write(1, b'reversed'), None)\n"
+        "call(os.getpid, print)\n"
+        "checkout = Checkout()"
+    )
+    printed = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=LIMIT_S)
+    assert printed == "reversed"
+
+
+def test_work_is_done_although_no_thread_can_start(monkeypatch):
+    def refuse(*_):
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr("kessai_client.interrupts._IDLE_WORKERS", [])
+    monkeypatch.setattr("_thread.start_new_thread", refuse)
+    assert call_off_main_thread(lambda: "sent", pytest.fail) == "sent"
