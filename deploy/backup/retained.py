@@ -16,7 +16,7 @@ from coordinator.records import Keys
 from coordinator.tls.identity import CertificateError
 from coordinator.tls.revocations import REVOKED_FILE, RevocationList, parse_time, read_revocations
 from deploy.backup import ObjectDamaged
-from deploy.clusters import ClusterError, etcd_health
+from deploy.clusters import ClusterError, etcd_health, patience
 from deploy.clusters.cluster_status import with_etcd
 from deploy.local import etcd
 from deploy.local.folder import Folder
@@ -121,6 +121,7 @@ def read_stopped_etcd(
             f"Warning: cannot read the previous etcd ({problem}). If you had run `kessai init "
             "--etcd-auth` or `kessai pause`, run it again after the restore"
         )
+        patience.current().renew_timeout()  # the restore starts another etcd
     finally:
         for member in members:  # one at a time: a stopping leader waits to transfer its leadership
             cluster.stop([member.name])

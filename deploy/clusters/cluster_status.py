@@ -420,7 +420,7 @@ def fetch_status(
         with patience.patiently(0), interrupts_held():
             status, problem = _take_snapshot(topology, timeout_s, role)
         if problem is None:
-            patience.current().record_answer()
+            patience.current().renew_timeout()
         if not isinstance(problem, Unavailable) or status.is_locked_out:
             return status
         if not patience.current().record_silence(problem, sent_at):

@@ -57,8 +57,8 @@ class Patience:
         """How much longer etcd may stay silent."""
         return max(0.0, self.timeout_s - self.silent_s)
 
-    def record_answer(self) -> None:
-        """Renew the timeout."""
+    def renew_timeout(self) -> None:
+        """Forget the silence so far, because etcd has answered or another one is now awaited."""
         self.silent_s = 0.0
 
     def record_silence(self, problem: EtcdRequestError, sent_at: float) -> bool:
@@ -112,7 +112,7 @@ def repeat(request: Callable[[], _Result], errors: type[EtcdRequestError] = Unav
             if not patience.record_silence(problem, sent_at):
                 raise
         else:
-            patience.record_answer()
+            patience.renew_timeout()
             return result
         time.sleep(RETRY_DELAY_S)
 

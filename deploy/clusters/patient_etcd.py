@@ -185,7 +185,7 @@ class PatientEtcd:
                 problem = caught
                 is_in_doubt = is_in_doubt or isinstance(caught, OutcomeUnknown)
             else:
-                self._patience.record_answer()
+                self._patience.renew_timeout()
                 return result
             if not self._patience.record_silence(problem, sent_at):
                 raise (OutcomeUnknown if is_in_doubt else Unavailable)(str(problem)) from problem

@@ -202,7 +202,7 @@ def await_members(request: Callable[[], _Result], advice: str = "see `kessai sta
     """Repeat a request that etcd refuses while a member starts. Raises `ClusterError`."""
     try:
         with patience.patiently(_MEMBER_TIMEOUT_S) as command:
-            command.record_answer()  # this wait is for another member than the last
+            command.renew_timeout()  # this wait is for another member than the last
             return patience.repeat(request, EtcdRequestError)
     except EtcdRequestError as problem:
         raise ClusterError(f"{problem}: {advice}, and run the command again") from problem
