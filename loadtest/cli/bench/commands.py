@@ -286,7 +286,7 @@ def _refuse_conflicts(modes: Sequence[str]) -> None:
             "--etcd works with --mode unary and --mode rate, without --scale-out"
         )
     if options["etcd"] and options["fsync_ms"] is not None:
-        raise click.UsageError("--etcd cannot be combined with --fsync-ms, which would spare etcd")
+        raise click.UsageError("--etcd cannot be combined with --fsync-ms, which slows only nodes")
 
 
 def _with_round_trip(topologies: list[Topology], rtt_ms: float) -> list[Topology]:

@@ -282,7 +282,7 @@ def test_benchmark_plot_puts_higher_throughput_right_and_higher_latency_up():
         ("--seconds nan", "--seconds"),
         ("--etcd --mode stream", "--etcd works with"),
         ("--rtt-ms 8 -t one-site-3node", "two sites"),
-        ("--fsync-ms 5 --etcd", "would spare etcd"),
+        ("--fsync-ms 5 --etcd", "slows only nodes"),
         ("--fsync-ms 5 -t postgres-two-sites", "disks of PostgreSQL"),
         ("--fsync-ms -1", "--fsync-ms"),
         ("--plot .", "not a writable file"),
