@@ -289,10 +289,10 @@ class SimStore(Storage):
     def _copy_at(self, applied: int, rows: MemoryStorage) -> FrozenLedger:
         """Return `rows` as a ledger, with the log up to the index `applied`."""
         meta = msgspec.structs.replace(self.disk.meta, applied_index=applied)
-        entries = [
-            self._applied_entries.get(index) or self.disk.entry_at(index)
-            for index in range(meta.prune_index + 1, applied + 1)
-        ]
+        # The checks must see the disk's own entries, wherever it has the committed ones.
+        written = min(applied, max(self._rounds.applied_in_log, self.disk.meta.applied_index))
+        entries = self.disk.entries[meta.prune_index : written]
+        entries += [self._applied_entries[index] for index in range(written + 1, applied + 1)]
         last = entries[-1] if entries else self.disk.entry_at(applied)
         return FrozenLedger(meta, last, rows, lambda: iter(entries), lambda: None)
 
