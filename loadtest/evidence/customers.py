@@ -128,6 +128,10 @@ class Conditions:
     counts_unsent: bool = True
     """Whether a customer whose sale was due, but never sent, is counted as affected."""
 
+    sampled_declines: Sequence[tuple[str, float]] = ()
+    """The terminal and the time of each decline in Kessai's own sample of refunds and captures.
+    They are part of no outage, which would only measure how long the sample took to send."""
+
     def find_last_end_ms(self, default: float) -> float:
         """Return when the last repair or planned operation ended."""
         ends_ms = (to_ms for _, to_ms in self.commands if to_ms < math.inf)
@@ -172,6 +176,8 @@ def measure_impact(history: History, conditions: Conditions) -> Impact:
     sales = history.scratch.sort(_list_sales(history, conditions.system), _Sale)
     affected = list(_list_affected(history, sales, conditions))
     measured = [sale for sale in affected if sales[sale.position].due_ms >= conditions.steady_ms]
+    sampled = {(terminal_number(name), at_ms) for name, at_ms in conditions.sampled_declines}
+    measured = [sale for sale in measured if (sale.terminal, sale.to_ms) not in sampled]
     usual_share = _usual_share(affected, sales, conditions)
     outages = list(_list_outages(measured, sales, usual_share))
     end_ms = history.heard[-1].heard_ms if history.heard else 0.0

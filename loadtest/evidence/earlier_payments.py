@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import bisect
 import math
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -23,6 +24,9 @@ from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 
 _BY_CHANCE: Final = 0.001
 """Declines count as chance if they are at least this likely at the other requests' share."""
+
+NEW_IN_SAMPLE: Final = 10
+"""How many follow-ups of new payments Kessai adds after an operation, for comparison."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +52,8 @@ class _Answer(NamedTuple):
     is_declined: bool
     kind: Kind
     original_sent_ms: float
+    terminal: str
+    heard_ms: float
 
 
 class FollowUpAnswers:
@@ -71,16 +77,41 @@ class FollowUpAnswers:
 
     def judge(self, number: int) -> Iterator[EarlierPayments]:
         """Yield a result for each kind of follow-up after the command with this number."""
-        command, later = self._commands[number], self._commands[number + 1 :]
-        until_ms = later[0].from_ms if later else math.inf
-        done_ms = next((ms for ms in self._done_ms if command.to_ms <= ms <= until_ms), None)
-        if done_ms is None:
+        if (period := self._find_period_after(number)) is None:
             return
+        command, (done_ms, until_ms) = self._commands[number], period
         for kind in (Kind.REFUND, Kind.CAPTURE):
             answers = [each for each in self._follow_ups if each.kind is kind]
             judged = (each for each in answers if done_ms <= each.sent_ms < until_ms)
             if earlier := [each for each in judged if each.original_sent_ms < command.to_ms]:
                 yield self._compare(kind, earlier, self._list_others(answers, command, done_ms))
+
+    def list_sampled_declines(self) -> Iterator[tuple[str, float]]:
+        """Yield the terminal and the time of each decline that is part of an operation's sample.
+
+        A history does not say which requests Kessai added. The sample is therefore taken to be all
+        that `judge` counts as earlier, and the first `NEW_IN_SAMPLE` follow-ups of new payments.
+        """
+        for number, command in enumerate(self._commands):
+            if (period := self._find_period_after(number)) is None:
+                continue
+            done_ms, until_ms = period
+            new: Counter[Kind] = Counter()
+            for answer in self._follow_ups:
+                if not done_ms <= answer.sent_ms < until_ms:
+                    continue
+                is_earlier = answer.original_sent_ms < command.to_ms
+                if not is_earlier:
+                    new[answer.kind] += 1
+                if answer.is_declined and (is_earlier or new[answer.kind] <= NEW_IN_SAMPLE):
+                    yield answer.terminal, answer.heard_ms
+
+    def _find_period_after(self, number: int) -> tuple[float, float] | None:
+        """Return when an operation was done and the next command began; None if it never was."""
+        command, later = self._commands[number], self._commands[number + 1 :]
+        until_ms = later[0].from_ms if later else math.inf
+        done_ms = next((ms for ms in self._done_ms if command.to_ms <= ms <= until_ms), None)
+        return None if done_ms is None else (done_ms, until_ms)
 
     def _list_others(
         self, answers: Sequence[_Answer], command: CommandSpan, from_ms: float
@@ -132,7 +163,10 @@ def _list_answers(history: History) -> Iterator[_Answer]:
         is_declined = last.result is not Result.OK and last.code == DECLINED_BY_SYSTEM
         if is_declined or last.result is Result.OK:
             original_ms = sent_ms.get(request.original_key, intent.written_ms)
-            yield _Answer(intent.written_ms, is_declined, KINDS[request.type], original_ms)
+            kind = KINDS[request.type]
+            yield _Answer(
+                intent.written_ms, is_declined, kind, original_ms, request.terminal, last.heard_ms
+            )
 
 
 def _is_between_approvals(answer: _Answer, payments: Sequence[_Answer]) -> bool:

@@ -62,6 +62,9 @@ class Rules:
     judges_each_step: bool
     """Every limit on latency or errors decides a ramp's steps, which say what they missed."""
 
+    spares_follow_up_sample: bool
+    """The declines in Kessai's sample of refunds and captures are part of no outage."""
+
     def has(self, metric: Metric) -> bool:
         """Whether evidence of this format has a metric."""
         return metric.definition.first_format <= self.evidence_format
@@ -87,5 +90,6 @@ def rules_of(evidence_format: int) -> Rules:
         counts_every_customer=evidence_format >= 9,
         judges_from_full_rate=evidence_format >= 9,
         has_request_figures=evidence_format >= 10,
+        spares_follow_up_sample=evidence_format >= 11,
         judges_each_step=evidence_format >= 11,
     )

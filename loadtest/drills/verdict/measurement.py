@@ -168,6 +168,9 @@ class RecordedDrill:
         conditions = replace(conditions, counts_unsent=self.rules.counts_every_customer)
         if self.rules.judges_from_full_rate and (fit := self.summary.fit):
             conditions = replace(conditions, steady_ms=min(conditions.steady_ms, fit.at_ms))
+        if self.rules.spares_follow_up_sample and list_states(self.events):
+            declines = FollowUpAnswers(history, self.events).list_sampled_declines()
+            conditions = replace(conditions, sampled_declines=tuple(declines))
         return measure_impact(history, conditions)
 
     def measure_acquirers(self, history: History) -> AcquirerMetrics | None:

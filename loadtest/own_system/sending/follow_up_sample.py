@@ -15,11 +15,10 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from loadtest.client.request import Request
+from loadtest.evidence.earlier_payments import NEW_IN_SAMPLE
 
 _EARLIER: Final = 20
 """With so many, a mistake in one of five shards is found 99 times in 100."""
-
-_NEW: Final = 10
 
 _TURNS_APART: Final = 4
 """Most requests remain sales, because those show whether the system is serving."""
@@ -60,7 +59,7 @@ class FollowUpSample:
             self._new_from_s = time.monotonic() + self._settle_s
             for _, kind in self._set_aside:
                 self._wanted[_Group(kind, is_earlier=True)] = _EARLIER
-                self._wanted[_Group(kind, is_earlier=False)] = _NEW
+                self._wanted[_Group(kind, is_earlier=False)] = NEW_IN_SAMPLE
             return
         self._wanted.clear()
         for number, by_type in self._remembered.items():

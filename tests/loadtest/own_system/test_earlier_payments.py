@@ -232,3 +232,17 @@ def test_rare_refunds_are_enough_for_the_drill_and_the_board(shop, is_broken):
     assert rulings == (["fail", "fail"] if is_broken else ["pass", None])
     assert (f"turned away: {operation['turned_away']};" in page.read_text()) == is_broken
     assert [word for word in ("WithAccounts", " JST<") if word in page.read_text()] == []
+
+
+def test_declined_sample_fails_the_drill_but_is_no_outage():
+    history = history_of(EARLIER.keys() | NEW.keys())
+    verdict = judge(history, evidence_format=11)
+    assert verdict.operations[0].earlier_payments[0].has_failed
+    assert (verdict.impact.turned_away, verdict.impact.outage_ms) == (30, 0)
+    assert judge(history, evidence_format=10).impact.outage_ms > 1_000
+
+
+def test_declined_sales_and_refunds_beyond_the_sample_remain_an_outage():
+    assert judge(history_of(set(range(410, 610))), evidence_format=11).impact.outage_ms > 1_900
+    many = {number: number - 101 for number in range(600, 890, 4)}
+    assert judge(history_of(many.keys(), many), evidence_format=11).impact.outage_ms > 2_000
