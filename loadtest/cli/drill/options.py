@@ -11,6 +11,7 @@ import click
 from deploy.cli import params
 from loadtest.cli.load_options import warn
 from loadtest.drills.definition.drill import Drill, find, likely_mistakes
+from loadtest.reports.own_files import find_foreign_file
 
 rate_option = click.option(
     "--rate",
@@ -58,6 +59,15 @@ class PagePath(click.ParamType[Path]):
             nearest = next(each for each in (file, *file.parents) if os.path.exists(each))
             if nearest.is_dir() == (nearest == file) or not os.access(nearest, os.W_OK):
                 self.fail(f"cannot write {file}: check the type and permissions of {nearest}")
+        try:
+            foreign = find_foreign_file(page)
+        except OSError as problem:
+            self.fail(f"cannot read {problem.filename}: {problem.strerror}")
+        if foreign:
+            self.fail(
+                f"{foreign} is not a Kessai report, and would be replaced; "
+                "choose another name, or move that file"
+            )
         return page
 
 
