@@ -25,6 +25,7 @@ from loadtest.evidence.events import Stopped
 from loadtest.evidence.losses import Loss, explain_run
 from loadtest.evidence.metrics import Figures, NothingMeasured, tally
 from loadtest.evidence.notes import list_scenario_notes
+from loadtest.evidence.pauses import measure_pause_ms, warn_of_pause
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import RunTarget
 from loadtest.evidence.usage import Limit, Usage, describe_blocking_scenario, summarise_usage
@@ -112,6 +113,8 @@ class LoadResult:
     total: RequestFigures | None = None
     by_type: ByType = field(default_factory=dict)
     over_time: tuple[LoadInterval, ...] = ()
+    paused_ms: float = 0.0
+    """The part of the downtime in which the generator stood still, if that is most of it."""
 
     @property
     def sustained_step(self) -> ramp.RampStep | None:
@@ -163,6 +166,7 @@ def evaluate(
                 history = history_file.read(sorted(folder.glob("history-*.ndjson")))
             history = history or history_file.scan(folder)
             result = _evaluate_history(folder, history, criteria, rules, bool(save_plots), begin)
+            result = _with_pause(result, history)
             begin(Step.LATENCY)
             if rules.has_request_figures:
                 result = with_request_figures(result, history, rules)
@@ -248,6 +252,12 @@ def _evaluate_history(
         latency_ranges=measured.ranges or {},
     )
     return with_claims(result, target, history)
+
+
+def _with_pause(result: LoadResult, history: History) -> LoadResult:
+    paused_ms = measure_pause_ms(history, result.figures)
+    warnings = (*warn_of_pause(paused_ms, result.figures), *result.warnings)
+    return replace(result, paused_ms=paused_ms, warnings=warnings)
 
 
 def _warn_of_blocking(usage: Usage | None) -> tuple[str, ...]:
@@ -411,7 +421,7 @@ def _list_facts(result: LoadResult, rules: Rules) -> dict[str, object]:
     values = asdict(replace(result, latency_breakdown=None))
     values |= {"impact": result.impact, "losses": result.losses}  # without their newer fields
     values["steps"] = result.steps  # as objects, whose checks are equal whatever their wording
-    for name in ("reason", "advice", "warnings", "claims", "examples"):
+    for name in ("reason", "advice", "warnings", "paused_ms", "claims", "examples"):
         del values[name]
     for name in ("figures", "findings", "checks", "measured_checks", "by_type", "over_time"):
         del values[name]

@@ -233,6 +233,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         errors=verdict.errors,
         examples=evidence.examples,
         warnings=verdict.warnings,
+        paused_ms=verdict.paused_ms,
         claims=verdict.claims or with_claims(verdict, drill.thresholds, evidence.target).claims,
     )
 

@@ -144,6 +144,7 @@ def write(report: LoadTestReport, out: Path) -> None:
     template = page.environment().get_template("load_test.html")
     html = template.render(
         report=report,
+        is_altered=bool(report.altered),
         conclusion=conclude_load_test(replace(result, advice="")),  # the page has that below
         slowest=describe_slowest(result),
         tiles=list_load_tiles(result),

@@ -227,6 +227,7 @@ class DrillReport:
     wrong_examples: tuple[WrongExample, ...] = ()
     operations: tuple[OperationResult, ...] = ()
     warnings: tuple[str, ...] = ()
+    paused_ms: float = 0.0
     claims: tuple[Claim, ...] = ()
     errors: tuple[ErrorCount, ...] = ()
     examples: tuple[Example, ...] = ()

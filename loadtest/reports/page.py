@@ -17,6 +17,7 @@ from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
 from loadtest.evidence.errors import format_utc
 from loadtest.evidence.losses import WRONG_PAYMENTS
+from loadtest.evidence.pauses import describe_pause
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import charts, compare, cutover, latency_text
 from loadtest.reports.capacity_text import capacity_table, chart_capacity
@@ -53,6 +54,8 @@ def html(comparison: Comparison) -> str:
         .render(
             comparison=comparison,
             reports=comparison.reports,
+            is_altered=any(each.altered for each in comparison.reports)
+            or any(each.altered for each in comparison.listings),
             passed=counts[Ruling.PASS],
             judged=counts.total(),
             worst=worst(judged),
@@ -145,6 +148,7 @@ def environment(*folders: Path) -> jinja2.Environment:
         timelines_of=cutover.list_timelines,
         affected=describe_affected,
         lessons=LESSONS,
+        describe_pause=describe_pause,
         describe_loss=describe_loss,
         point_to_causes=point_to_causes,
         csv_name=WRONG_PAYMENTS,

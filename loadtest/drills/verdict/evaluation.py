@@ -32,6 +32,7 @@ from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.losses import list_commands
 from loadtest.evidence.metrics import NothingMeasured
 from loadtest.evidence.notes import list_scenario_notes
+from loadtest.evidence.pauses import measure_pause_ms, warn_of_pause
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import CLUSTER, RunTarget
 from loadtest.evidence.usage import summarise_usage
@@ -147,9 +148,12 @@ def evaluate_evidence(
             evidence.history, list_commands(logged), figures.stopped_ms
         )
         judged = replace(judged, warnings=(*judged.warnings, *lasting))
+    paused_ms = measure_pause_ms(evidence.history, figures)
+    notes = (*warn_of_pause(paused_ms, figures), *list_scenario_notes(evidence.history))
     return replace(
         judged,
-        warnings=(*judged.warnings, *list_scenario_notes(evidence.history)),
+        paused_ms=paused_ms,
+        warnings=(*judged.warnings, *notes),
         errors=count_errors(evidence.history, figures.began_ms),
         examples=list_examples(evidence.history, evidence.charges, measured.findings),
     )

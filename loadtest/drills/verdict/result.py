@@ -78,6 +78,8 @@ class DrillVerdict:
     by_type: ByType = field(default_factory=dict)
     backlog: Backlog | None = None
     size: ServerSize | None = None
+    paused_ms: float = 0.0
+    """The part of the downtime in which the generator stood still, if that is most of it."""
 
     @property
     def situation_rows(self) -> tuple[SituationResult, ...]:

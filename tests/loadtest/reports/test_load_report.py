@@ -164,12 +164,17 @@ def test_unfinished_run_has_figures_but_no_verdict(run):
     assert "no file has changed" not in page
 
 
-def test_altered_file_is_named(run):
+def test_altered_file_is_named_and_its_page_is_not_green(run):
     judge_load(run, sales())
-    assert "no file has changed" in render(run)
+    intact = render(run)
+    assert "no file has changed" in intact
+    assert "<main>" in intact
+    assert "Not confirmed" not in intact
     write_history(run, sales()[1:])
     page = render(run)
     assert "history-load.ndjson" in page
+    assert '<main class="altered">' in page
+    assert page.index("Not confirmed") < page.index('class="verdict pass"')
     assert "no file has changed" not in page
 
 

@@ -29,7 +29,7 @@ from loadtest.evidence.events import (
 )
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports import build as builder
-from loadtest.reports import live
+from loadtest.reports import live, page
 from loadtest.reports.build import build, recoveries
 from loadtest.reports.charts import lanes_of
 from loadtest.reports.compare import compare
@@ -256,6 +256,7 @@ def test_report_shows_timeouts_and_altered_evidence_files(tmp_path: Path) -> Non
     add_timeouts(folder)
     seal(folder)
     told = build(record.read(folder), ["history-0.ndjson"])
+    assert '<main class="altered">' in page.html(compare([told]))
     assert told.ruling is Ruling.FAIL
     assert "3 requests never got an answer" in told.sentence.en
     assert "3 件の要求" in told.sentence.ja
