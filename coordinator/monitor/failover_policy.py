@@ -152,6 +152,27 @@ def describe_outage(report: View, configuration: Configuration, switching: Switc
     return f"{max(report.unserved_ms, silent_ms) / 1000:.1f} s: {there}"
 
 
+def list_outage_facts(
+    report: View, configuration: Configuration, switching: Switching
+) -> dict[str, int | str]:
+    """Return the facts of a vote's `unserved` event.
+
+    `cooldown_ms` is present if the cooldown held the vote back, and says for how long.
+    """
+    outage_ms = max(report.unserved_ms, site_silence_ms(report, configuration))
+    patience_ms = int(failover_delay_ms(report, configuration, switching))
+    facts: dict[str, int | str] = {
+        "site": report.active_site,
+        "outage_ms": outage_ms,
+        "patience_ms": patience_ms,
+    }
+    if report.failover_ms >= 0:
+        since_cooldown_ms = report.failover_ms - FAILOVER_COOLDOWN_MS
+        if (held_ms := outage_ms - patience_ms - since_cooldown_ms) > 0:
+            facts["cooldown_ms"] = held_ms
+    return facts
+
+
 def site_silence_ms(report: View, configuration: Configuration) -> int:
     """Return how long standby nodes have not heard from the leader, as evidence of an outage.
 

@@ -28,8 +28,7 @@ from coordinator.monitor.failover_policy import (
     Decision,
     decide,
     describe_outage,
-    failover_delay_ms,
-    site_silence_ms,
+    list_outage_facts,
 )
 from coordinator.monitor.probe import FIRST_ADDRESS_S, Probe, ProbeChannel, find_accepting_node
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
@@ -442,11 +441,7 @@ class Monitor:
             description := describe_outage(mine, configuration, self._switching)
         ):
             kind, what = "unserved", f"unavailable from this location for {description}"
-            facts = {
-                "site": mine.active_site,
-                "outage_ms": max(mine.unserved_ms, site_silence_ms(mine, configuration)),
-                "patience_ms": int(failover_delay_ms(mine, configuration, self._switching)),
-            }
+            facts = list_outage_facts(mine, configuration, self._switching)
         else:
             return
         self._outage_reported = not self._outage_reported

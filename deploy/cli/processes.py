@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 import click
 
 from coordinator.runtime.clocks import wall_ms
+from coordinator.tls.connections import CertificateError
 from deploy.cli import options
 from deploy.cli.actions import (
     confirm,
@@ -29,6 +31,7 @@ from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
 from deploy.operations.alarms import fresh
 from deploy.operations.damage import require_disk_space, require_undamaged
+from deploy.operations.outlook.rules import predict_cooldown_ms
 from deploy.operations.rolling_restart import restart_order
 from deploy.operations.targets import list_processes, resolve_targets
 from deploy.state import COMMAND
@@ -66,6 +69,7 @@ def stop(
         typed, names = names, resolve_targets(cluster, names)
         if not yes:
             _confirm_group(topology, "stops", typed, names)
+        _warn_of_cooldown(cluster, names)
         if kill or freeze:
             hit = _inject_fault(cluster, names, freeze=freeze, as_json=as_json)
         else:
@@ -77,6 +81,24 @@ def stop(
         )
     key = "killed" if kill else "frozen" if freeze else "stopped"
     print_result(as_json, {key: hit})
+
+
+def _warn_of_cooldown(cluster: Cluster, names: Sequence[str]) -> None:
+    """Warn if losing the targets needs a site failover that the cooldown will delay."""
+    topology = cluster.topology
+    processes = frozenset(list_processes(topology, names))
+    if len(topology.sites) < 2 or processes.isdisjoint(node.name for node in topology.nodes):
+        return
+    try:
+        wait_ms = predict_cooldown_ms(cluster.view(), processes)
+    except (CertificateError, ClusterError, OSError):
+        return  # a cluster whose status cannot be read must still be stoppable
+    if wait_ms:
+        click.echo(
+            f"Warning: payments will stop for about {math.ceil(wait_ms / 1000)} s, because the "
+            "cooldown after the last site failover delays the next one.",
+            err=True,
+        )
 
 
 def _confirm_group(

@@ -50,6 +50,7 @@ def summarise(incident: Incident) -> dict[str, Any]:
         "hosts": incident.hosts,
         "gaps": incident.gaps,
         "recoveries": [each.steps for each in find_recoveries(incident.entries)],
+        "outage_account": incident.account,
         "impact": impact and impact.to_document(),
     }
 

@@ -27,6 +27,7 @@ from deploy.incident.known_secrets import secrets_in_file, secrets_in_variables
 from deploy.incident.local import local_processes, read_local
 from deploy.incident.model import LOCAL_HOST, Collected, Entry, Gap, HostSummary, Incident, Request
 from deploy.incident.redaction import Redactor
+from deploy.operations.outages import account_for, lay_out_sites
 from deploy.topology import Topology
 
 Source = Callable[[Collected], None]
@@ -162,7 +163,15 @@ def assemble(
     host_of = {name: host for host, names in hosts.items() for name in names}
     events = live.collected_events(collected)
     sites = {place: tuple(topology.at(place)) for place in topology.places()}
-    merged = timeline.merge(collected.entries, events, host_of, collected.clocks, sites)
+    account = None
+    if events and not topology.postgres:
+        corrected = (
+            msgspec.structs.replace(event, why=clean(event.why))
+            for event in timeline.correct_clocks(events, host_of, collected.clocks)
+        )
+        until_ms = min(request.until_ms, wall_ms())
+        account = account_for(corrected, lay_out_sites(topology), request.since_ms, until_ms)
+    merged = timeline.merge(collected.entries, events, host_of, collected.clocks, sites, account)
     summaries = [
         HostSummary(
             host,
@@ -189,6 +198,7 @@ def assemble(
         entries=entries,
         gaps=sorted(gaps, key=lambda gap: (gap.source not in hosts, gap.source, gap.what, gap.why)),
         files={path: _redact_file(content, redactor) for path, content in collected.files.items()},
+        account=account,
     )
 
 

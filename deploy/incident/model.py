@@ -10,6 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
+from deploy.operations.outages import OutageAccount
+
 LOCAL_HOST: Final = "local"
 """The host name of every process of a local cluster."""
 
@@ -140,7 +142,10 @@ class HostSummary(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """A finished collection without secrets. `entries` are in time order."""
+    """A finished collection without secrets. `entries` are in time order.
+
+    `account` is None without the cluster's events, and with PostgreSQL, where every node serves.
+    """
 
     cluster: str
     since_ms: int
@@ -150,3 +155,4 @@ class Incident:
     entries: list[Entry]
     gaps: list[Gap]
     files: dict[str, Any]
+    account: OutageAccount | None = None

@@ -9,11 +9,13 @@ from typing import Final
 
 import jinja2
 
+from deploy.bilingual import BilingualText, same
 from deploy.incident.impact import measure_impact
 from deploy.incident.live import STATUS
 from deploy.incident.model import ALERTS, OPERATOR_HOST, Entry, Gap, Incident, Kind
 from deploy.incident.timeline import find_recoveries, group_key_moments
 from deploy.japan_time import format_iso
+from deploy.operations.outage_text import tell
 
 TEMPLATES: Final = Path(__file__).parent / "templates"
 MAX_ROWS: Final = 5000
@@ -29,6 +31,11 @@ def group_gaps(gaps: Iterable[Gap]) -> list[Gap]:
     return [Gap(", ".join(names), what, why) for (what, why), names in sources.items()]
 
 
+def tell_outages(incident: Incident) -> list[BilingualText]:
+    """Returns the account of the incident's outages in sentences."""
+    return tell(incident.account, lambda at_ms: same(format_iso(at_ms)))
+
+
 def render(environment: jinja2.Environment, incident: Incident) -> str:
     """Returns the incident report as an HTML page.
 
@@ -40,6 +47,7 @@ def render(environment: jinja2.Environment, incident: Incident) -> str:
     return environment.get_template("incident.html").render(
         incident=incident,
         status=incident.files.get(STATUS),
+        story=tell_outages(incident),
         recoveries=find_recoveries(incident.entries),
         impact=measure_impact(incident),
         has_alerts=ALERTS in incident.files,

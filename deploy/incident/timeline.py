@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from coordinator.records import EventRecord
 from deploy.incident.log_lines import KIND_OF_EVENT, read_silence
 from deploy.incident.model import OPERATOR_HOST, Clock, Entry, Kind, Silence
+from deploy.operations.outages import OutageAccount
 
 INFERRED: Final = "inferred"
 
@@ -45,11 +46,13 @@ def merge(
     hosts: Mapping[str, str],
     clocks: Mapping[str, Clock],
     sites: Mapping[str, Sequence[str]] | None = None,
+    account: OutageAccount | None = None,
 ) -> list[Entry]:
     """Combines log entries and etcd events into one time-ordered list without duplicates.
 
     `hosts` has each process's host, and `clocks` the offset of each host that was reached.
     `sites` has the processes of each site. Faults that no log has are inferred and added.
+    An operator's command is a fault if `account` has it as the cause of an outage.
     """
     logged = defaultdict(list)
     for entry in entries:
@@ -59,8 +62,26 @@ def merge(
         name = event.kind.removeprefix("coordinator-")
         if not any(_is_same_event(each, event) for each in logged[event.source, name]):
             merged.append(_entry_of_event(event, hosts, clocks))
+    if account:
+        merged = list(_mark_causes(merged, account))
     merged += _infer_faults(merged, hosts, sites or {})
     return sorted(merged, key=lambda entry: entry.at_ms)
+
+
+def _mark_causes(entries: Iterable[Entry], account: OutageAccount) -> Iterator[Entry]:
+    unplanned = (outage for outage in account.outages if not outage.transfer)
+    causes_ms = {fault.at_ms for outage in unplanned for fault in outage.faults}
+    for entry in entries:
+        is_cause = entry.event.endswith("-requested") and entry.at_ms in causes_ms
+        yield replace(entry, kind=Kind.FAULT) if is_cause else entry
+
+
+def correct_clocks(
+    events: Iterable[EventRecord], hosts: Mapping[str, str], clocks: Mapping[str, Clock]
+) -> Iterator[EventRecord]:
+    """Yields the events with their times on the collecting machine's clock."""
+    for event in events:
+        yield replace(event, at_ms=_entry_of_event(event, hosts, clocks).at_ms)
 
 
 def _is_same_event(entry: Entry, event: EventRecord) -> bool:
@@ -100,6 +121,7 @@ def _infer_faults(
     A coordinator logs for how long a site has been silent, and a new leader its predecessor.
     """
     faults_ms = [entry.at_ms for entry in entries if entry.kind is Kind.FAULT]
+    takeovers_ms = [entry.at_ms for entry in entries if entry.event == "serving"]
     inferred = []
     reports = [
         (entry.at_ms - entry.silence.for_ms, entry, entry.silence)
@@ -107,12 +129,19 @@ def _infer_faults(
         if entry.silence and entry.origin != "unclean-boot"
     ]
     for at_ms, entry, silence in sorted(reports, key=lambda each: each[0]):
-        if not any(abs(at_ms - each) <= _SAME_MOMENT_MS for each in faults_ms):
+        if not any(_is_same_outage(at_ms, each, takeovers_ms) for each in faults_ms):
             fault = _estimate_fault(entry, silence)
             site = silence.name if silence.is_site else ""
             inferred.append(_explain_silence(fault, site, entries, hosts, sites))
             faults_ms.append(at_ms)
     return inferred
+
+
+def _is_same_outage(one_ms: int, other_ms: int, takeovers_ms: Iterable[int]) -> bool:
+    """Whether two times are close, and no leader began to serve between them."""
+    first_ms, last_ms = sorted((one_ms, other_ms))
+    is_close = last_ms - first_ms <= _SAME_MOMENT_MS
+    return is_close and not any(first_ms < at_ms < last_ms for at_ms in takeovers_ms)
 
 
 def _estimate_fault(entry: Entry, silence: Silence) -> Entry:

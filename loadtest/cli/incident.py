@@ -227,7 +227,10 @@ def _build_redactor(topology: Topology | None, secret_files: Sequence[Path]) -> 
 
 
 def _describe(found: Incident) -> Iterator[str]:
-    """Yield text lines on an incident: its latest recoveries, impact, gaps, range and size."""
+    """Yield text lines on an incident: its outages, recoveries, impact, gaps, range and size."""
+    if story := page.tell_outages(found):
+        yield from (paragraph.en for paragraph in story)
+        yield ""
     for recovery in find_recoveries(found.entries)[-_SHOWN_RECOVERIES:]:
         for name, entry in recovery.steps.items():
             text = "not in the collected logs"

@@ -35,10 +35,11 @@ from loadtest.cli.real_acquirers import refuse_real_acquirers
 from loadtest.cli.system_option import NEEDS_CLUSTER
 from loadtest.client.history import History
 from loadtest.evidence.charges import LISTING, SYSTEM, Listing
+from loadtest.evidence.cluster_events import CLUSTER_EVENTS
 from loadtest.evidence.cluster_health import CLUSTER_HEALTH, ClusterHealth, ClusterState
 from loadtest.evidence.events import EventLog
 from loadtest.gate.disk_space import check_disk_space
-from loadtest.gate.health import observe
+from loadtest.gate.health import fetch_events, observe
 from loadtest.gate.ramp import RAMP
 from loadtest.gate.result import Criteria
 from loadtest.gate.run import LoadTarget
@@ -142,10 +143,12 @@ class ClusterTarget:
         return cluster
 
     def collect(self, plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter) -> None:
-        """Record the cluster's health, resolve unknown outcomes, and export the ledgers."""
+        """Record the cluster's health and events, resolve unknown outcomes, and export ledgers."""
         folder = Path(plan.history).parent
         # First, because the export waits for the cluster to recover.
         write_json(folder / CLUSTER_HEALTH, ClusterHealth(self._before, observe(self._open())))
+        if events := fetch_events(self._open()):
+            write_json(folder / CLUSTER_EVENTS, events)
         if criteria.verify:
             log = EventLog(folder / EVENTS, reporter.log)
             log.note("exporting and auditing the ledgers")

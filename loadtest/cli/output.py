@@ -14,6 +14,7 @@ from rich.text import Text
 
 from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
+from deploy.operations.outage_text import tell
 from deploy.state import COMMAND
 from loadtest.checkers import Finding, Verdict
 from loadtest.evidence.customers import Impact
@@ -142,6 +143,8 @@ def load_verdict_lines(result: LoadResult, run: str = "latest", next_step: str =
     scope += [f"{tr('warning', '警告')}: {text}" for text in result.warnings]
     if scope:
         scope.append("")
+    if story := [tr(*paragraph) for paragraph in tell(result.outage_account)]:
+        scope = [*story, "", *scope]
     return [
         *scope,
         *_format_rows([to_row(result, check) for check in checks]),

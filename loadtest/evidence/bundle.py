@@ -6,6 +6,7 @@
 | `ledger-NODE.ndjson` | one replica's log and ledger as of one index (node/storage/export.py) |
 | `replicas.json` | each replica's status and audit at the end, and which were in sync |
 | `cluster-health.json` | a load test's cluster, before and after the load |
+| `cluster-events.json` | that cluster's events, from which its outages are derived |
 | `acquirers.json`, `acquirer-NAME.csv` | the acquirers, and each test acquirer's books |
 | `system.json`, `listing.json`, `charges.ndjson` | a user's own system, and its bookings |
 | `charges-N.ndjson` | its bookings between two commands of a drill |

@@ -60,6 +60,9 @@ class Criteria:
     target: str = ""
     """The name of the tested cluster, for the report."""
 
+    is_live_demo: bool = False
+    """Whether the load was that of `kessai demo --live`, whose report has its own title."""
+
     @property
     def is_ramp(self) -> bool:
         """Whether the load rises until saturation."""

@@ -9,6 +9,8 @@ from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.clusters.interface import Cluster
 from deploy.operations.alarms import faults
+from deploy.operations.outages import lay_out_sites
+from loadtest.evidence.cluster_events import ClusterEvents
 from loadtest.evidence.cluster_health import ClusterFault, ClusterState
 from loadtest.runs.watch import replication_gaps
 
@@ -32,6 +34,21 @@ def observe(cluster: Cluster, wait_s: float = 0.0) -> ClusterState:
         if not state.faults or cluster.now_ms() >= until_ms:
             return state
         cluster.sleep(_POLL_INTERVAL_S)
+
+
+def fetch_events(cluster: Cluster) -> ClusterEvents | None:
+    """Return the cluster's events, or None without access to etcd.
+
+    With PostgreSQL, every node serves, so the events tell of no leader and are left out.
+    """
+    topology = cluster.topology
+    if topology.postgres:
+        return None
+    try:
+        events = fetch_status(topology, _STATUS_TIMEOUT_S).events
+    except (CertificateError, ClusterError, OSError):
+        return None
+    return ClusterEvents(lay_out_sites(topology), tuple(events)) if events else None
 
 
 def _fetch_state(cluster: Cluster) -> ClusterState:

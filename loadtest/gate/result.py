@@ -11,6 +11,7 @@ import msgspec
 
 from coordinator.runtime.garbage import tune_garbage_collector
 from deploy.downtime import OUTAGE_MS
+from deploy.operations.outages import OutageAccount
 from loadtest.checkers import Finding, Verdict, combine_verdicts, run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History
@@ -18,6 +19,7 @@ from loadtest.evidence import bundle, events
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import Listing
+from loadtest.evidence.cluster_events import read_account
 from loadtest.evidence.cluster_health import ClusterHealth, read_cluster_health
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.errors import ErrorCount, count_errors
@@ -115,6 +117,7 @@ class LoadResult:
     over_time: tuple[LoadInterval, ...] = ()
     paused_ms: float = 0.0
     """The part of the downtime in which the generator stood still, if that is most of it."""
+    outage_account: OutageAccount | None = None
 
     @property
     def sustained_step(self) -> ramp.RampStep | None:
@@ -243,6 +246,7 @@ def _evaluate_history(
         examples=checked.examples,
         errors=count_errors(history, figures.began_ms),
         cluster=cluster,
+        outage_account=read_account(folder, history, figures, cluster),
         reason=_explain(checks, checked.findings, limit, usage) if is_inconclusive else "",
         limited_by=limit,
         advice=advise_workers(history, usage, limit, criteria.profile.rate),

@@ -11,7 +11,7 @@ from typing import Final
 from deploy.bilingual import BilingualText, same
 from loadtest.evidence.events import OPERATION
 from loadtest.evidence.plots import Plot, PlotLine
-from loadtest.reports.model import SecondMetrics, Span, Timeline
+from loadtest.reports.model import LeaderTerm, SecondMetrics, Span, Timeline
 from loadtest.reports.words import fault_label, filled, word
 
 LEFT: Final = 132.0
@@ -154,8 +154,7 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
     """Yield the rows of bars in the timeline chart: leaders, warm-up, replication mode, faults."""
     if timeline.knows_leaders:
         terms = (
-            Bar(each.from_s, each.until_s, "reign", filled("leader_term", each.node, each.epoch))
-            for each in timeline.reigns
+            Bar(each.from_s, each.until_s, "reign", _label_term(each)) for each in timeline.reigns
         )
         yield Lane(word("lane_leader"), tuple(terms))
     if timeline.calibrated_s:
@@ -185,6 +184,10 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
             for each in marks
         )
         yield Lane(word(f"mark_{kind}"), tuple(bars))
+
+
+def _label_term(term: LeaderTerm) -> BilingualText:
+    return filled("leader_term", term.node, term.epoch) if term.epoch else same(term.node)
 
 
 def _pack_into_rows(timeline: Timeline) -> list[list[Span]]:

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from deploy.bilingual import BilingualText, same
+from deploy.operations.outage_text import tell
 from deploy.state import COMMAND
 from loadtest.client import history_file
 from loadtest.evidence import bundle
@@ -35,7 +36,14 @@ from loadtest.reports.latency_plot import LatencyPlot
 from loadtest.reports.leader_changes import LeaderChange
 from loadtest.reports.load_charts import RunCharts, chart_over_time, chart_ramp, on_shared_scales
 from loadtest.reports.load_plots import LOAD_PLOTS, LoadPlots, draw_plots
-from loadtest.reports.load_text import conclude_load_test, describe_slowest, inconclusive_reason
+from loadtest.reports.load_text import (
+    conclude_load_test,
+    describe_health,
+    describe_slowest,
+    inconclusive_reason,
+)
+from loadtest.reports.model import Timeline
+from loadtest.reports.outage_lanes import to_timeline
 from loadtest.reports.request_tables import baseline_table, step_table
 from loadtest.reports.tiles import list_load_tiles
 from loadtest.reports.usage_plot import UsagePlot
@@ -145,6 +153,10 @@ def write(report: LoadTestReport, out: Path) -> None:
     html = template.render(
         report=report,
         is_altered=bool(report.altered),
+        title="live_title" if report.criteria.is_live_demo else "load_report",
+        health=describe_health(result) if result.cluster else None,
+        story=tell(result.outage_account),
+        lanes=_lay_out_lanes(result),
         conclusion=conclude_load_test(replace(result, advice="")),  # the page has that below
         slowest=describe_slowest(result),
         tiles=list_load_tiles(result),
@@ -160,6 +172,11 @@ def write(report: LoadTestReport, out: Path) -> None:
     )
     content = {"format": page.FORMAT, "kind": "kessai load test report", "report": report}
     page.write_files(out, html, msgspec.json.format(msgspec.json.encode(content), indent=2))
+
+
+def _lay_out_lanes(result: LoadResult) -> Timeline | None:
+    length_s = (result.figures.stopped_ms - result.figures.began_ms) / 1000
+    return to_timeline(result.outage_account, length_s) if result.outage_account else None
 
 
 def _describe_step_limits(report: LoadTestReport) -> BilingualText:

@@ -29,7 +29,7 @@ _NAMED_REFUSALS: Final = 3
 
 def conclude_load_test(result: LoadResult) -> BilingualText:
     """Return what follows the ruling: why a run did not pass, and its rate and latency."""
-    remarks = [result.cluster.wording] if result.cluster and result.degradation else []
+    remarks = [describe_health(result)] if result.cluster and result.degradation else []
     if result.advice:
         remarks.append(same(result.advice))
     remark = join_words(remarks, "; ") if remarks else None
@@ -45,6 +45,19 @@ def conclude_load_test(result: LoadResult) -> BilingualText:
         )
     facts = [describe_harms(result.findings, result.losses), _describe_miss(result), remark]
     return paragraph([conclude(facts, result.errors), rate])
+
+
+def describe_health(result: LoadResult) -> BilingualText:
+    """Say in a clause how the cluster fared: by its outages or, without any, by its alarms."""
+    assert result.cluster
+    outages = result.outage_account.outages if result.outage_account else ()
+    if not outages:
+        return result.cluster.wording
+    count = filled("outage_count" if len(outages) > 1 else "outage_once", len(outages))
+    after = result.cluster.after
+    if after is None or after.unknown:
+        return count
+    return filled("outage_not_recovered" if after.faults else "outage_recovered", count)
 
 
 def inconclusive_reason(result: LoadResult) -> str:

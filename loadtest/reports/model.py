@@ -89,7 +89,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class LeaderTerm:
-    """The interval in which one node served as leader of one epoch."""
+    """The interval in which one node served as leader of one epoch, which is 0 if unknown."""
 
     from_s: float
     until_s: float | None

@@ -80,7 +80,10 @@ class Transfer(msgspec.Struct):
             self.state.out.etcd_requests.append(
                 ChangeConfiguration(self.number, self.epoch, self.revision, switched, switches=True)
             )
-        self.state.emit_event(self.kind, description, to=self.target.node)
+        if self.slow_reason:
+            self.state.emit_event(self.kind, description, to=self.target.node, cause="slow")
+        else:
+            self.state.emit_event(self.kind, description, to=self.target.node)
 
     def _request(self, now: float) -> None:
         """Ask the target to campaign."""

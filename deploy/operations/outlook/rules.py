@@ -157,6 +157,12 @@ def predict(situation: Situation, failure: Failure) -> Outlook:
     return replace(assess(situation.without(failure.parts)), before=situation)
 
 
+def predict_cooldown_ms(cluster: ClusterStatus, processes: frozenset[str]) -> int:
+    """Return how long the cooldown would delay the recovery from losing `processes` now."""
+    situation = observe(cluster)
+    return assess(situation.without(processes)).wait_ms if situation else 0
+
+
 def diagnose(cluster: ClusterStatus) -> Outlook | None:
     """Say why payments are down, and what restores them.
 

@@ -195,6 +195,7 @@ def _run_load(session: _Session, rate: float | None, seed: int) -> tuple[Path, L
         LoadThresholds(),
         exact_rate=rate is not None,
         verify=True,
+        is_live_demo=True,
         target=session.cluster.topology.cluster,
     )
     observe(session.cluster, _ALARMS_CLEAR_S)
@@ -212,7 +213,9 @@ def _conclude(folder: Path, result: LoadResult, log: _Log, *, as_json: bool) -> 
     now = datetime.datetime.now(JST)
     page = create_evidence_folder(STATE / "reports", now, "demo") / "report.html"
     load_test.write(report, page)
-    lines = ["", *(tr(*label) for _, label in load_test.label_leader_changes(report))]
+    lines = []
+    if result.outage_account is None:  # otherwise the verdict's lines begin with the outages
+        lines += ["", *(tr(*label) for _, label in load_test.label_leader_changes(report))]
     if is_explaining():
         lines.append(explain(result, tr))
     next_step = tr(*filled("live_report", page))

@@ -16,6 +16,7 @@ from coordinator.monitor.failover_policy import (
     STARTUP_GRACE_MS,
     Decision,
     decide,
+    list_outage_facts,
 )
 from coordinator.monitor.settings import Mode, Switching
 from coordinator.monitor.site_health import AgedReport
@@ -286,3 +287,12 @@ def test_failover_to_an_out_of_sync_standby_is_blocked_in_every_mode(mode: Mode)
 )
 def test_coordinator_without_a_vote_reports_health_only_while_the_site_serves(reaches, says):
     assert decision_for(report("witness", reaches)).why.startswith(says)
+
+
+@pytest.mark.parametrize(
+    ("failover_ms", "held_ms"),
+    [(FAILOVER_COOLDOWN_MS, 9000), (FAILOVER_COOLDOWN_MS + 60_000, None), (-1, None)],
+)
+def test_vote_records_how_long_the_cooldown_held_it_back(failover_ms, held_ms):
+    vote = report("b", A_SILENT, unserved_ms=AGREE_MS + 9000, failover_ms=failover_ms)
+    assert list_outage_facts(vote, BOTH, SWITCHING).get("cooldown_ms") == held_ms

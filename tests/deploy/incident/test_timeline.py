@@ -11,6 +11,8 @@ from deploy.incident.log_lines import KEY_EVENTS, parse_line, parse_time_ms
 from deploy.incident.model import Clock, Kind
 from deploy.incident.page import select_rows
 from deploy.incident.timeline import find_recoveries, group_key_moments, merge
+from deploy.operations.outages import account_for
+from tests.deploy.operations.invented_events import SITES, command, takeover
 
 OUTAGE = "site a is unavailable from this location for 2.5 s: a1 silent"
 
@@ -163,3 +165,20 @@ def test_fault_is_inferred_from_facts_whatever_the_message_says(event, facts, su
     recorded = EventRecord(5_000, "b1", "b", event, 1, 1, "reworded", facts=facts)
     for fault, _ in (merge([logged], [], {}, {}), merge([], [recorded], {}, {})):
         assert (fault.kind, fault.at_ms, fault.process) == (Kind.FAULT, 4_100, subject)
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_second_of_two_close_outages_has_its_own_fault(is_recorded):
+    events = [*takeover(1200, "a1", "a2", 200), *takeover(9650, "a2", "a3", 1650)]
+    if is_recorded:
+        events += [command(990, "kill", "a1"), command(7990, "freeze", "a2")]
+    events.append(command(5000, "kill", "b3"))  # causes no outage
+    logged = [
+        entry(1100, "campaign", previous="a1", cause="refused"),
+        entry(1300, "first-payment"),
+        entry(9500, "campaign", previous="a2", cause="silent"),
+        entry(9700, "first-payment"),
+    ]
+    merged = merge(logged, events, {}, {}, account=account_for(events, SITES, 0, 20_000))
+    expected = ["kill-requested", "freeze-requested"] if is_recorded else ["silent", "silent"]
+    assert [each.fault.event for each in find_recoveries(merged)] == expected

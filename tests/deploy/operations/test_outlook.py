@@ -13,6 +13,7 @@ from deploy.clusters.etcd_health import Health
 from deploy.monitoring.exporter import AlarmCollector
 from deploy.operations.alarms import alarms
 from deploy.operations.alarms.causes import group_alarms
+from deploy.operations.outlook.rules import predict_cooldown_ms
 from deploy.operations.redundancy import lost_redundancy
 from deploy.web.charts import TrafficHistory
 from deploy.web.console import page
@@ -211,6 +212,15 @@ def test_remedy_names_one_etcd_member_only_if_that_avoids_a_loss():
 
     assert "e1 or e3 alone" in remedy()
     assert "alone" not in remedy(configuration=DEGRADED)
+
+
+@pytest.mark.parametrize(
+    ("lost", "failover_ms", "wait_ms"),
+    [(SITE_A, 9500, 20_000), (SITE_A, -1, 0), ("a1", 9500, 0), ("b1 b2 b3", 9500, 0)],
+)
+def test_cooldown_delays_only_a_loss_that_needs_a_site_failover(lost, failover_ms, wait_ms):
+    cluster = without("", failover_ms=failover_ms)
+    assert predict_cooldown_ms(cluster, frozenset(lost.split())) == wait_ms
 
 
 def test_cooldown_lasts_until_enough_coordinators_can_vote():

@@ -39,6 +39,11 @@ def test_report_marks_each_failure_and_the_failback_with_its_downtime(checkout):
     page = Path(re.search(r"Open the report: (.*)", demo.output)[1]).read_text()
     for before, after in changes:
         assert re.search(rf"from {before} to {after} at [\d.]+ s, with [\d.]+ s of downtime", page)
+    for cause in (f"killed {changes[0][0]}", f"froze {changes[1][0]}", "killed all of site a"):
+        assert cause in page
+        assert cause in demo.output
+    assert "planned switchover from site b" in page
+    assert "Live demo report" in page
     assert "0 lost payments" in demo.output
     assert not list_leftovers(checkout)
 

@@ -1,0 +1,201 @@
+"""Tells an account of outages in plain sentences, in English and Japanese."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from coordinator.failover_cause import FailoverCause
+from coordinator.monitor.failover_policy import FAILOVER_COOLDOWN_MS
+from deploy.bilingual import BilingualText, same
+from deploy.operations.outages import ClusterOutage, OutageAccount, RecordedFault
+
+FormatTime = Callable[[int], BilingualText]
+
+OPERATOR: Final = BilingualText("an operator", "運用者")
+DRILL: Final = BilingualText("the drill", "訓練")
+
+_ACTIONS: Final = {
+    "kill": BilingualText("{0} killed {1}", "{0}が {1} を強制終了しました"),
+    "freeze": BilingualText("{0} froze {1}", "{0}が {1} を凍結しました"),
+    "stop": BilingualText("{0} stopped {1}", "{0}が {1} を停止しました"),
+    "restart": BilingualText("{0} restarted {1}", "{0}が {1} を再起動しました"),
+    "halt": BilingualText("{1} halted itself", "{1} が自ら停止しました"),
+}
+_OTHER_FAULT: Final = BilingualText(
+    '{0} injected the fault "{2}" into {1}', "{0}が {1} に障害「{2}」を注入しました"
+)
+_TRANSFERS: Final = {
+    "requested": BilingualText("{0} asked {1} to hand over", "{0}が {1} に交代を指示しました"),
+    "slow": BilingualText(
+        "{1} handed over because it was slow", "{1} が性能低下のため交代を始めました"
+    ),
+    "unexplained": BilingualText(
+        "{1} handed over. The cluster's events do not record why",
+        "{1} が交代を始めました。理由はクラスタのイベントに記録されていません",
+    ),
+}
+_SYMPTOMS: Final[dict[str, BilingualText]] = {
+    "connection lost": BilingualText("the connection to {0} was lost", "{0} との接続が切れました"),
+    "heartbeat timeout": BilingualText(
+        "the heartbeats of {0} stopped", "{0} のハートビートが途絶えました"
+    ),
+    FailoverCause.UNREACHABLE: BilingualText(
+        "site {1} became unreachable", "サイト {1} に到達できなくなりました"
+    ),
+    FailoverCause.HUNG: BilingualText("site {1} hung", "サイト {1} が無応答になりました"),
+    FailoverCause.SLOW_STORAGE: BilingualText(
+        "the storage of site {1} became slow", "サイト {1} のストレージが遅くなりました"
+    ),
+    FailoverCause.NO_ACQUIRER_LINK: BilingualText(
+        "site {1} lost its link to an acquirer", "サイト {1} のカード会社回線が切れました"
+    ),
+}
+_STOPPED_SERVING: Final = BilingualText("{0} stopped serving", "{0} が処理を停止しました")
+_NO_CAUSE: Final = BilingualText(
+    "{}. The cluster's events do not record the cause",
+    "{}。原因はクラスタのイベントに記録されていません",
+)
+_WAITS: Final = {
+    "cooldown": BilingualText(
+        "Of that time, {0:,.1f} s was the cooldown: the coordinators deliberately leave "
+        "{1:g} s between two site failovers.",
+        "このうち {0:,.1f} 秒はクールダウンです。"
+        "コーディネーターは、サイトの障害切替の間隔を意図的に {1:g} 秒空けます。",
+    ),
+    "grace": BilingualText(
+        "The coordinators deliberately gave the site {0:,.1f} s to recover.",
+        "コーディネーターは、サイトの回復を意図的に {0:,.1f} 秒待ちました。",
+    ),
+    "operator": BilingualText(
+        "There was no automatic failover.", "自動の障害切替は行われませんでした。"
+    ),
+}
+_FORCED: Final = BilingualText(
+    "An operator forced the failover, which can lose payments.",
+    "運用者が強制切替を行いました。強制切替では決済が失われることがあります。",
+)
+_MISSING_SERVICES: Final = BilingualText(
+    "Site {} does not offer these services, which therefore stayed down: {}.",
+    "サイト {} は次のサービスを提供しないため、これらは停止したままでした：{}。",
+)
+_ONE_SITE: Final = {
+    "degraded": BilingualText(
+        "Payments were stored in only one site for {:,.1f} s, while the other was not in sync.",
+        "他方のサイトが同期していなかった {:,.1f} 秒間、決済は片方のサイトにのみ保存されました。",
+    ),
+    "batches": BilingualText(
+        "For {:,.1f} s the standby was asynchronous, so only one site had the newest payments.",
+        "待機系が非同期だった {:,.1f} 秒間、最新の決済は片方のサイトにのみ保存されました。",
+    ),
+}
+_INCOMPLETE: Final = BilingualText(
+    "The cluster no longer had its oldest events, so earlier outages may be missing.",
+    "古いイベントがクラスタに残っていないため、これ以前の停止が欠けている可能性があります。",
+)
+
+
+def format_elapsed(at_ms: int) -> BilingualText:
+    """Format a time that counts from the start of a load."""
+    if at_ms < 0:
+        return BilingualText("{:,.1f} s before the load", "負荷開始の {:,.1f} 秒前").fill(
+            -at_ms / 1000
+        )
+    return BilingualText("{:,.1f} s", "{:,.1f} 秒時点").fill(at_ms / 1000)
+
+
+def tell(
+    account: OutageAccount | None,
+    format_time: FormatTime = format_elapsed,
+    actor: BilingualText = OPERATOR,
+) -> list[BilingualText]:
+    """Return a paragraph for each outage, and then for the time in only one site.
+
+    It is empty if nothing happened. `actor` is who caused the recorded faults.
+    """
+    if account is None:
+        return []
+    paragraphs = [describe_outage(outage, format_time, actor) for outage in account.outages]
+    for mode, sentence in _ONE_SITE.items():
+        total_ms = sum(each.until_ms - each.from_ms for each in account.modes if each.name == mode)
+        # An asynchronous standby is a part of the design, and no news without an outage.
+        if total_ms and (mode == "degraded" or account.outages):
+            paragraphs.append(sentence.fill(total_ms / 1000))
+    if not account.is_complete:
+        paragraphs.append(_INCOMPLETE)
+    return paragraphs
+
+
+def describe_outage(
+    outage: ClusterOutage, format_time: FormatTime, actor: BilingualText
+) -> BilingualText:
+    """Say when an outage began and why, how long it lasted, and how it ended."""
+    opening = BilingualText("At {}, {}.", "{}、{}。")
+    if outage.began_ms is None:
+        opening = BilingualText("Before {}, {}.", "{}より前に、{}。")
+    sentences = [
+        opening.fill(format_time(outage.at_ms), _describe_cause(outage, actor)),
+        _describe_effect(outage),
+        *_list_remarks(outage),
+    ]
+    return BilingualText(
+        " ".join(each.en for each in sentences), "".join(each.ja for each in sentences)
+    )
+
+
+def describe_fault(fault: RecordedFault, actor: BilingualText) -> BilingualText:
+    """Return a clause such as "an operator killed all of site a"."""
+    target = same(", ".join(fault.processes))
+    if fault.site:
+        target = BilingualText("all of site {}", "サイト {} 全体").fill(fault.site)
+    return _ACTIONS.get(fault.action, _OTHER_FAULT).fill(actor, target, fault.action)
+
+
+def _describe_cause(outage: ClusterOutage, actor: BilingualText) -> BilingualText:
+    if clauses := [describe_fault(fault, actor) for fault in outage.faults]:
+        return BilingualText(
+            ", and ".join(each.en for each in clauses), "。また、".join(each.ja for each in clauses)
+        )
+    if outage.transfer:
+        return _TRANSFERS[outage.transfer].fill(actor, outage.previous_leader)
+    symptom = _SYMPTOMS.get(outage.symptom, _STOPPED_SERVING)
+    return _NO_CAUSE.fill(symptom.fill(outage.previous_leader, outage.previous_site))
+
+
+def _describe_effect(outage: ClusterOutage) -> BilingualText:
+    if outage.ended_ms is None:
+        return BilingualText(
+            "No leader had taken over by the end.", "終了時点まで、リーダーは不在のままでした。"
+        )
+    if outage.leader == outage.previous_leader:
+        ending = BilingualText("{1} served again", "{1} が処理を再開しました")
+    elif outage.site == outage.previous_site:
+        ending = BilingualText("{1} took over from {0}", "リーダーが {0} から {1} へ交代しました")
+    elif outage.transfer:
+        ending = BilingualText(
+            "the planned switchover from site {2} ({0}) to site {3} ({1}) was complete",
+            "サイト {2}（{0}）からサイト {3}（{1}）への計画切替が完了しました",
+        )
+    else:
+        ending = BilingualText(
+            "the cluster had failed over from site {2} ({0}) to site {3} ({1})",
+            "サイト {2}（{0}）からサイト {3}（{1}）へ障害切替しました",
+        )
+    ending = ending.fill(outage.previous_leader, outage.leader, outage.previous_site, outage.site)
+    if outage.downtime_ms is None:
+        return BilingualText(
+            "Payments stopped for an unknown time, until {}.", "決済の停止時間は不明で、その後 {}。"
+        ).fill(ending)
+    return BilingualText(
+        "Payments stopped for {:,.2f} s, until {}.", "決済は {:,.2f} 秒停止し、{}。"
+    ).fill(outage.downtime_ms / 1000, ending)
+
+
+def _list_remarks(outage: ClusterOutage) -> Iterator[BilingualText]:
+    if outage.symptom == FailoverCause.FORCED:
+        yield _FORCED
+    elif outage.wait:
+        yield _WAITS[outage.wait].fill(outage.wait_ms / 1000, FAILOVER_COOLDOWN_MS / 1000)
+    if outage.missing_services:
+        services = ", ".join(name.lower().replace("_", "-") for name in outage.missing_services)
+        yield _MISSING_SERVICES.fill(outage.site, services)

@@ -1,0 +1,402 @@
+"""Derives the account of a cluster's outages from its events. No I/O.
+
+Load tests, drills and incidents all tell this account, in the sentences of `outage_text`.
+
+Every leader records `serving` when it takes over. The events between two of those belong to the
+earlier leader's term, and explain how it ended. A cause that they do not record stays unknown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from coordinator.failover_cause import FailoverCause
+from coordinator.monitor.failover_policy import STALLED_MS
+from coordinator.records import EventRecord
+from deploy.topology import Topology
+from kessai_wire.values import Service
+
+IN_SYNC: Final = "in sync"
+
+_ACTIONS: Final = {
+    "kill-requested": "kill",
+    "freeze-requested": "freeze",
+    "stop-requested": "stop",
+    "restart-requested": "restart",
+}
+_STOPPING_ACTIONS: Final = ("kill", "freeze", "stop", "halt")
+
+_TRANSFER_MS: Final = 10_000
+"""A leader abandons a transfer well within this time, so an older one explains nothing."""
+
+_MIN_WITNESSES: Final = 2
+"""A single coordinator that cannot reach the active site may itself be cut off."""
+
+
+@dataclass(frozen=True, slots=True)
+class SiteLayout:
+    """A site's processes, and the services that it lacks while it is active."""
+
+    name: str
+    nodes: tuple[str, ...]
+    processes: tuple[str, ...]
+    missing_services: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedFault:
+    """Something that hit `processes`: "kill", "freeze", "stop", "restart", "halt" or a drill's.
+
+    `site` is set if it hit every node of that site. `repaired_ms` is when it was undone.
+    """
+
+    at_ms: int
+    action: str
+    processes: tuple[str, ...]
+    site: str = ""
+    repaired_ms: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterOutage:
+    """A time in which no leader served, whether planned or not.
+
+    `began_ms` is None if no event dates the start. While the outage lasts, `ended_ms` is None, and
+    `leader` and `site` are empty. `downtime_ms` is the time between the two, unless the terminals
+    measured it.
+
+    `faults` is empty if no cause was recorded. `symptom` is what the cluster noticed: a
+    `FailoverCause`, or the cause in a `failover` event. `transfer` is set if the leader handed
+    over: "requested", "slow", or "unexplained". `wait` names a deliberate delay of `wait_ms`:
+    "cooldown", "grace", or "operator", which has no length.
+    """
+
+    began_ms: int | None
+    ended_ms: int | None
+    downtime_ms: float | None
+    previous_leader: str
+    leader: str
+    previous_site: str
+    site: str
+    faults: tuple[RecordedFault, ...] = ()
+    symptom: str = ""
+    transfer: str = ""
+    wait: str = ""
+    wait_ms: int = 0
+    missing_services: tuple[str, ...] = ()
+
+    @property
+    def at_ms(self) -> int:
+        """The outage's start or, if that is unknown, its end."""
+        return self.began_ms if self.began_ms is not None else self.ended_ms or 0
+
+
+@dataclass(frozen=True, slots=True)
+class StatePeriod:
+    """The time for which a node led, or a replication mode held."""
+
+    from_ms: int
+    until_ms: int
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class OutageAccount:
+    """What happened in a range of time.
+
+    `one_site_ms` is the time in which payments were stored in only one of two sites. The account
+    is not `is_complete` if the cluster had already dropped the range's first events.
+    """
+
+    outages: tuple[ClusterOutage, ...] = ()
+    leaders: tuple[StatePeriod, ...] = ()
+    modes: tuple[StatePeriod, ...] = ()
+    one_site_ms: int = 0
+    is_complete: bool = True
+
+
+@dataclass(slots=True)
+class _Term:
+    """A leader's term: its events and faults since it last began to serve."""
+
+    leader: str
+    since_ms: int | None
+    events: list[EventRecord] = field(default_factory=list)
+    faults: list[RecordedFault] = field(default_factory=list)
+
+    def list_events(self, *kinds: str) -> list[EventRecord]:
+        return [event for event in self.events if event.kind in kinds]
+
+
+def lay_out_sites(topology: Topology) -> tuple[SiteLayout, ...]:
+    """Return what an account needs to know of a topology."""
+    services = [service.name for service in Service]
+    return tuple(
+        SiteLayout(
+            site.name,
+            tuple(node.name for node in site.nodes),
+            tuple(topology.at(site.name)),
+            tuple(name for name in services if site.services and name not in site.services),
+        )
+        for site in topology.sites
+    )
+
+
+def account_for(
+    events: Iterable[EventRecord],
+    sites: Sequence[SiteLayout],
+    since_ms: int,
+    until_ms: int,
+    *,
+    leader: str = "",
+    mode: str = "",
+    injected: Iterable[RecordedFault] = (),
+) -> OutageAccount:
+    """Return the outages and the replication modes between two times.
+
+    `leader` and `mode` are those at `since_ms`, for the case that the events do not tell them.
+    `injected` are a drill's faults, which the cluster does not record.
+    """
+    ordered = sorted(events, key=lambda event: event.at_ms)
+    takeovers = [(event.at_ms, event.source) for event in ordered if event.kind == "serving"]
+    if takeovers and takeovers[0][0] <= since_ms:
+        leader = ""
+    outages = tuple(
+        outage
+        for outage in _list_outages(ordered, sites, leader, list(injected))
+        if outage.at_ms <= until_ms and (outage.ended_ms is None or outage.ended_ms > since_ms)
+    )
+    turns = [(since_ms, leader), *takeovers] if leader else takeovers
+    # Between the start of an outage and its end, nobody leads.
+    turns += [(outage.began_ms, "") for outage in outages if outage.began_ms is not None]
+    turns += [(outage.ended_ms, outage.leader) for outage in outages if outage.ended_ms is not None]
+    leaders = _list_periods(sorted(set(turns)), since_ms, until_ms)
+    modes: tuple[StatePeriod, ...] = ()
+    if len(sites) > 1:
+        modes = _list_periods(_list_mode_changes(ordered, since_ms, mode), since_ms, until_ms)
+    one_site_ms = sum(each.until_ms - each.from_ms for each in modes if each.name != IN_SYNC)
+    return OutageAccount(outages, leaders, modes, one_site_ms)
+
+
+def _list_mode_changes(
+    events: Sequence[EventRecord], since_ms: int, mode: str
+) -> list[tuple[int, str]]:
+    changes = [(since_ms, mode)] if mode in (IN_SYNC, "degraded", "batches") else []
+    for event in events:
+        if event.kind == "promotion-with-loss":  # it discards the other site's replicas
+            changes.append((event.at_ms, "degraded"))
+        elif event.kind in ("alarm", "batches", "in-sync") and "mode" in event.facts:
+            changes.append((event.at_ms, str(event.facts["mode"])))
+    return sorted(changes, key=lambda change: change[0])
+
+
+def _list_periods(
+    turns: Sequence[tuple[int, str]], since_ms: int, until_ms: int
+) -> tuple[StatePeriod, ...]:
+    """Convert the times at which a state began to periods within the range. "" is no state."""
+    periods = []
+    for number, (at_ms, name) in enumerate(turns, start=1):
+        next_ms = turns[number][0] if number < len(turns) else until_ms
+        period = StatePeriod(max(at_ms, since_ms), min(next_ms, until_ms), name)
+        if name and period.from_ms < period.until_ms:
+            periods.append(period)
+    return tuple(periods)
+
+
+def _list_outages(
+    events: Sequence[EventRecord],
+    sites: Sequence[SiteLayout],
+    leader: str,
+    injected: list[RecordedFault],
+) -> Iterator[ClusterOutage]:
+    term = _Term(leader, None)
+    injected = sorted(injected, key=lambda fault: fault.at_ms)
+    for position, event in enumerate(events):
+        while injected and injected[0].at_ms <= event.at_ms:
+            term.faults.append(injected.pop(0))
+        if event.kind == "serving":
+            failover = _find_failover(events, position)
+            if failover:  # it also knows a leader whose own events were lost
+                term.leader = str(failover.facts["previous"])
+            if term.leader:
+                yield _explain(term, sites, event.source, event.at_ms, failover)
+            term = _Term(event.source, event.at_ms)
+        elif _resumes(term, sites, event):
+            yield _explain(term, sites, term.leader, event.at_ms, None)
+            term = _Term(term.leader, event.at_ms)
+        else:
+            _add_event(term, event)
+    term.faults += injected
+    if _is_down(term, sites):
+        yield _explain(term, sites, "", None, None)
+
+
+def _find_failover(events: Sequence[EventRecord], position: int) -> EventRecord | None:
+    """Return the `failover` event that a node recorded with its `serving` at `position`."""
+    for later in events[position + 1 :]:
+        if later.source == events[position].source and later.kind in ("failover", "serving"):
+            return later if later.kind == "failover" and "took_ms" in later.facts else None
+    return None
+
+
+def _add_event(term: _Term, event: EventRecord) -> None:
+    term.events.append(event)
+    if event.kind in ("restart-requested", "started"):
+        started = set(event.why.split(", "))
+        term.faults = [
+            replace(fault, repaired_ms=event.at_ms)
+            if fault.repaired_ms is None and started >= set(fault.processes)
+            else fault
+            for fault in term.faults
+        ]
+    if event.kind in _ACTIONS:
+        processes = tuple(event.why.split(", "))
+        term.faults.append(RecordedFault(event.at_ms, _ACTIONS[event.kind], processes))
+    elif event.kind == "halted":
+        term.faults.append(RecordedFault(event.at_ms, "halt", (event.source,)))
+    elif event.kind == "served":  # this coordinator takes its report back
+        term.events = [
+            each for each in term.events if (each.kind, each.source) != ("unserved", event.source)
+        ]
+
+
+def _resumes(term: _Term, sites: Sequence[SiteLayout], event: EventRecord) -> bool:
+    """Whether `event` shows that the same leader serves again, without an election."""
+    if event.kind == "served":
+        return _is_reported_down(term, sites)
+    if event.kind == "started" and term.leader in event.why.split(", "):
+        return [fault.action for fault in _list_stops(term)] == ["freeze"]
+    return False
+
+
+def _is_down(term: _Term, sites: Sequence[SiteLayout]) -> bool:
+    # A leader that was only frozen goes on serving once it is repaired, without an event.
+    stops = _list_stops(term)
+    return any(
+        each.action != "freeze" or each.repaired_ms is None for each in stops
+    ) or _is_reported_down(term, sites)
+
+
+def _list_stops(term: _Term) -> list[RecordedFault]:
+    hits = (fault for fault in term.faults if term.leader in fault.processes)
+    return [fault for fault in hits if fault.action in _STOPPING_ACTIONS]
+
+
+def _is_reported_down(term: _Term, sites: Sequence[SiteLayout]) -> bool:
+    return len({event.source for event in _list_reports(term, sites)}) >= _MIN_WITNESSES
+
+
+def _list_reports(term: _Term, sites: Sequence[SiteLayout]) -> list[EventRecord]:
+    """Return the coordinators' reports that this term's site does not serve."""
+    site = _find_site(term.leader, sites).name
+    return [
+        event
+        for event in term.list_events("unserved")
+        # A late report of the previous outage began before this term.
+        if event.facts.get("site") == site
+        and (term.since_ms is None or _date_report(event) >= term.since_ms)
+    ]
+
+
+def _date_report(unserved: EventRecord) -> int:
+    return unserved.at_ms - int(unserved.facts.get("outage_ms", 0))
+
+
+def _find_site(node: str, sites: Sequence[SiteLayout]) -> SiteLayout:
+    return next((site for site in sites if node in site.nodes), SiteLayout("", (), ()))
+
+
+def _explain(
+    term: _Term,
+    sites: Sequence[SiteLayout],
+    leader: str,
+    ended_ms: int | None,
+    failover: EventRecord | None,
+) -> ClusterOutage:
+    """Describe the outage that ended a term. `leader` served again at `ended_ms`, if any did."""
+    old_site, new_site = _find_site(term.leader, sites), _find_site(leader, sites)
+    transfer, reports = _find_transfer(term, ended_ms), _list_reports(term, sites)
+    starts_ms = [_date_report(report) for report in reports if _is_reported_down(term, sites)]
+    if failover:  # the last contact with the old leader is more exact than a coordinator's probes
+        starts_ms = [failover.at_ms - int(failover.facts["took_ms"]), *starts_ms]
+    if transfer:
+        starts_ms = [transfer.at_ms]
+    began_ms = min(starts_ms or [fault.at_ms for fault in _list_stops(term)], default=None)
+    if began_ms is not None and term.since_ms is not None:
+        began_ms = max(began_ms, term.since_ms)
+    faults = _list_causes(term, old_site, began_ms, is_site_down=bool(reports) and not transfer)
+    symptom = str(failover.facts["cause"]) if failover and not transfer else ""
+    for switch in term.list_events("site-switch"):
+        symptom = str(switch.facts.get("cause", ""))
+    if term.list_events("promotion-with-loss"):
+        symptom = FailoverCause.FORCED.value
+    wait, wait_ms = _find_wait(term, reports, symptom)
+    return ClusterOutage(
+        began_ms=began_ms,
+        ended_ms=ended_ms,
+        downtime_ms=None if began_ms is None or ended_ms is None else ended_ms - began_ms,
+        previous_leader=term.leader,
+        leader=leader,
+        previous_site=old_site.name,
+        site=new_site.name,
+        faults=faults,
+        symptom=symptom,
+        transfer=_classify_transfer(term, transfer, faults) if transfer else "",
+        wait=wait,
+        wait_ms=wait_ms,
+        missing_services=new_site.missing_services if new_site != old_site else (),
+    )
+
+
+def _find_transfer(term: _Term, ended_ms: int | None) -> EventRecord | None:
+    """Return the event with which the leader handed over. Any node may then have won."""
+    has_failed = any(fault.action != "stop" for fault in _list_stops(term))
+    if ended_ms is None or has_failed or term.list_events("site-switch"):
+        return None
+    for event in reversed(term.list_events("handover", "switch")):
+        if "to" in event.facts:  # a refusal has none
+            return event if ended_ms - event.at_ms <= _TRANSFER_MS else None
+    return None
+
+
+def _classify_transfer(term: _Term, transfer: EventRecord, faults: Sequence[RecordedFault]) -> str:
+    if transfer.facts.get("cause") == "slow":
+        return "slow"
+    requests = term.list_events("handover-requested", "switch-asked")
+    if faults or any(abs(transfer.at_ms - each.at_ms) <= _TRANSFER_MS for each in requests):
+        return "requested"
+    return "unexplained"
+
+
+def _list_causes(
+    term: _Term, site: SiteLayout, began_ms: int | None, *, is_site_down: bool
+) -> tuple[RecordedFault, ...]:
+    """Return the faults that hit the leader or, if its whole site failed, any node there."""
+    victims = {term.leader, *site.nodes} if is_site_down else {term.leader}
+    causes: list[RecordedFault] = []
+    for fault in term.faults:
+        if victims.isdisjoint(fault.processes):
+            continue
+        if fault.repaired_ms is not None and began_ms is not None and fault.repaired_ms < began_ms:
+            continue
+        if fault.action == "restart" and (causes or term.leader not in fault.processes):
+            continue  # it was the repair
+        # Where a site has only one node, its loss differs from the site's by the other processes.
+        parts = site.nodes if len(site.nodes) > 1 else site.processes
+        is_whole_site = set(parts) <= set(fault.processes)
+        causes.append(replace(fault, site=site.name if is_whole_site else ""))
+    return tuple(causes)
+
+
+def _find_wait(term: _Term, reports: Sequence[EventRecord], symptom: str) -> tuple[str, int]:
+    """Return the deliberate wait that prolonged an outage, and its length."""
+    if symptom in (FailoverCause.OPERATOR, FailoverCause.FORCED) and reports:
+        return "operator", 0
+    if term.list_events("switch-proposed", "switch-blocked", "would-have-switched"):
+        return "operator", 0
+    if cooldown_ms := max((int(each.facts.get("cooldown_ms", 0)) for each in reports), default=0):
+        return "cooldown", cooldown_ms
+    patience_ms = min((int(each.facts.get("patience_ms", 0)) for each in reports), default=0)
+    return ("grace", patience_ms) if patience_ms >= STALLED_MS else ("", 0)

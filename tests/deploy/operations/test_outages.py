@@ -1,0 +1,121 @@
+"""The account of outages has each outage once, with only the cause that was recorded."""
+
+from dataclasses import replace
+
+import pytest
+
+from deploy.operations.outage_text import tell
+from deploy.operations.outages import RecordedFault, account_for
+from tests.deploy.operations.invented_events import SITES, command, event, site_loss, takeover
+
+START = [event(-5000, "a1", "serving"), event(-4000, "a1", "in-sync", mode="in sync")]
+
+
+def account_of(*events, sites=SITES, **options):
+    return account_for([*START, *events], sites, 0, 100_000, **options)
+
+
+def story_of(account):
+    return " ".join(paragraph.en for paragraph in tell(account))
+
+
+def test_no_events_give_an_empty_account():
+    account = account_for([], SITES, 0, 100_000)
+    assert (account.outages, account.one_site_ms, tell(account)) == ((), 0, [])
+
+
+def test_loss_of_a_follower_is_no_outage():
+    assert tell(account_of(command(1000, "kill", "a2"))) == []
+
+
+def test_two_close_outages_each_have_their_own_cause():
+    account = account_of(
+        command(1000, "kill", "a1"),
+        *takeover(1200, "a1", "a2", 200),
+        command(2000, "restart", "a1"),
+        command(8000, "freeze", "a2"),
+        *takeover(9650, "a2", "a3", 1650, "heartbeat timeout"),
+    )
+    assert [
+        (each.began_ms, each.downtime_ms, each.previous_leader, each.leader, each.faults[0].action)
+        for each in account.outages
+    ] == [(1000, 200, "a1", "a2", "kill"), (8000, 1650, "a2", "a3", "freeze")]
+    assert [each.name for each in account.leaders] == ["a1", "a2", "a3"]
+
+
+def test_fault_of_another_node_is_not_taken_for_the_cause():
+    account = account_of(command(900, "kill", "a3"), *takeover(1200, "a1", "a2", 200))
+    assert account.outages[0].faults == ()
+    assert "do not record the cause" in story_of(account)
+
+
+def test_second_site_loss_names_the_cooldown_and_the_time_in_one_site():
+    account = account_of(
+        command(1000, "kill", "e1, a1, a2, a3, ca"),
+        *site_loss(1000, 1700, "a1", "b1"),
+        event(11_700, "b1", "in-sync", mode="in sync"),
+        command(15_000, "kill", "e2, b1, b2, b3, cb"),
+        *site_loss(15_000, 32_000, "b1", "a2", cooldown_ms=16_500),
+    )
+    assert [
+        (each.faults[0].site, each.site, each.wait, each.wait_ms) for each in account.outages
+    ] == [("a", "b", "", 0), ("b", "a", "cooldown", 16_500)]
+    assert account.one_site_ms == 10_000 + 68_000
+    assert "16.5 s was the cooldown" in story_of(account)
+    assert all(paragraph.ja != paragraph.en for paragraph in tell(account))
+
+
+def test_switchover_is_planned_even_if_another_node_wins_the_election():
+    (outage,) = account_of(
+        event(900, "sato@ops", "switch-asked"),
+        event(1000, "a1", "switch", to="b1"),
+        *takeover(1150, "a1", "b2", 165, "leader key expired"),
+    ).outages
+    assert (outage.transfer, outage.downtime_ms, outage.site) == ("requested", 150, "b")
+
+
+@pytest.mark.parametrize(("facts", "transfer"), [({"cause": "slow"}, "slow"), ({}, "unexplained")])
+def test_handover_without_a_request_is_not_blamed_on_an_operator(facts, transfer):
+    handover = event(1000, "a1", "handover", to="a2", **facts)
+    assert account_of(handover, event(1050, "a2", "serving")).outages[0].transfer == transfer
+
+
+def test_outage_that_has_not_ended_has_no_downtime():
+    account = account_of(command(1000, "kill", "a1, a2"))
+    (outage,) = account.outages
+    assert (outage.began_ms, outage.ended_ms, outage.downtime_ms) == (1000, None, None)
+    assert "No leader had taken over" in story_of(account)
+
+
+def test_frozen_leader_that_continues_ends_its_outage():
+    events = command(1000, "freeze", "a1"), event(4000, "sato@ops", "started", "a1")
+    (outage,) = account_of(*events).outages
+    assert (outage.leader, outage.downtime_ms) == ("a1", 3000)
+
+
+@pytest.mark.parametrize(("coordinators", "outages"), [(["cb"], 0), (["cb", "cw"], 1)])
+def test_one_coordinator_that_is_cut_off_proves_no_outage(coordinators, outages):
+    reports = [event(2000, name, "unserved", site="a", outage_ms=400) for name in coordinators]
+    ends = [event(5000, name, "served") for name in coordinators]
+    assert len(account_of(*reports, *ends).outages) == outages
+
+
+def test_outage_before_the_range_is_left_out():
+    assert account_of(*takeover(-1000, "a1", "a2", 200)).outages == ()
+
+
+def test_leader_whose_takeover_is_no_longer_in_the_events_is_known_from_the_start():
+    account = account_for([command(1000, "kill", "a1")], SITES, 0, 5000, leader="a1")
+    assert account.outages[0].previous_leader == "a1"
+
+
+@pytest.mark.parametrize(("repaired_ms", "causes"), [(500, 0), (3000, 1)])
+def test_fault_of_a_drill_is_a_cause_only_until_its_repair(repaired_ms, causes):
+    fault = RecordedFault(100, "isolate", ("a1",), repaired_ms=repaired_ms)
+    (outage,) = account_of(*takeover(1200, "a1", "a2", 200), injected=[fault]).outages
+    assert len(outage.faults) == causes
+
+
+def test_failover_to_a_reduced_standby_names_the_services_that_it_lacks():
+    sites = SITES[0], replace(SITES[1], missing_services=("E_MONEY", "POINT"))
+    assert "e-money, point" in story_of(account_of(*site_loss(1000, 1700, "a1", "b1"), sites=sites))
