@@ -29,7 +29,13 @@ def _parse_address(text: str) -> str:
     return address
 
 
+def _parse_port_or_address(text: str) -> str:
+    """Parse `[host:]port`. A port alone is on loopback."""
+    return _parse_address(f"127.0.0.1:{text}" if text.isdecimal() else text)
+
+
 _ADDRESS: Final = Parsed("host:port", _parse_address)
+PORT_OR_ADDRESS: Final = Parsed("[host:]port", _parse_port_or_address)
 
 
 @click.command()
@@ -64,12 +70,16 @@ def exporter(topology: Topology, listen: str, as_json: bool) -> None:
 @click.option(
     "--backup", "backups", type=_ADDRESS, multiple=True, help="A backup's metrics address."
 )
+@click.option(
+    "--load", "loads", type=PORT_OR_ADDRESS, multiple=True, help="The address of a load --metrics."
+)
 @json_option
 def monitoring(
     topology: Topology,
     out: Path,
     exporters: tuple[str, ...],
     backups: tuple[str, ...],
+    loads: tuple[str, ...],
     as_json: bool,
 ) -> None:
     """Write the Prometheus configuration and rules, an Alertmanager example and a dashboard.
@@ -77,5 +87,5 @@ def monitoring(
     Exporters and backups in [[hosts.services]] are found without the options.
     """
     with cli_errors():
-        written = [str(path) for path in config.write(topology, out, exporters, backups)]
+        written = [str(path) for path in config.write(topology, out, exporters, backups, loads)]
     print_result(as_json, {"files": written}, *written)

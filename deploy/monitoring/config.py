@@ -22,13 +22,18 @@ _COPIED: Final = ("rules.yml", "alertmanager.example.yml", "dashboard.json")
 
 
 def write(
-    topology: Topology, folder: Path, exporters: Sequence[str] = (), backups: Sequence[str] = ()
+    topology: Topology,
+    folder: Path,
+    exporters: Sequence[str] = (),
+    backups: Sequence[str] = (),
+    loads: Sequence[str] = (),
 ) -> list[Path]:
     """Write the monitoring configuration files to `folder`, and return their paths.
 
     Raises `ClusterError`.
 
     `exporters` and `backups` are scrape targets; the default is those in `[[hosts.services]]`.
+    `loads` are the addresses of `kessai load --metrics`.
     """
     exporters = exporters or [*_services(topology, "exporter", "--listen")] or [DEFAULT_ADDRESS]
     backups = backups or [*_services(topology, "backup", "--metrics")]
@@ -41,6 +46,7 @@ def write(
         topology=topology,
         exporters=exporters,
         backups=backups,
+        loads=loads,
         ca=f"watcher/{CLUSTER_CA}",
         certificate=f"watcher/{CERTIFICATE}",
     )

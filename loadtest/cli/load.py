@@ -33,6 +33,7 @@ from deploy.signals import hang_up_on_error
 from deploy.state import COMMAND, IS_CHECKOUT, STATE, describe_error
 from deploy.topology import Topology
 from kessai_client.endpoints import Directory
+from loadtest.cli.load_metrics import metrics_option, offer_final_counts, serving_metrics
 from loadtest.cli.load_options import (
     LOCUST_PORT,
     Traffic,
@@ -69,7 +70,8 @@ from loadtest.load.generator import (
     web_page,
     worker_command,
 )
-from loadtest.load.plan import NO_NODES, LoadPlan, Workers, new_tag
+from loadtest.load.live_metrics import LoadMetrics
+from loadtest.load.plan import NO_NODES, LoadPlan, Progress, Workers, new_tag
 from loadtest.load.replay.row_index import save_index
 from loadtest.load.schedule import Profile
 from loadtest.load.user_environment import wrap_environment
@@ -127,6 +129,7 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
 @junit_option(lambda _: _not_run_xml("did not finish; see its output"))
 @click.option("--html", type=OutputFile(), help="Write Locust's HTML report.")
 @click.option("--csv", type=OutputFile(), help="File name prefix for Locust's CSV statistics.")
+@metrics_option
 @json_option
 @explain_option
 @click.option("--web", is_flag=True, help="Control the test from Locust's web UI.")
@@ -151,6 +154,7 @@ def load(
     junit: Path | None,
     html: Path | None,
     csv: Path | None,
+    metrics: str | None,
     as_json: bool,
     web: bool,
     web_port: int,
@@ -197,8 +201,9 @@ def load(
         if plan.scenario and limits.max_unsent:
             scenario = msgspec.structs.replace(plan.scenario, may_stop_users=True)
             plan = msgspec.structs.replace(plan, scenario=scenario)
-        plan = target.prepare(plan, criteria, log)
-        result = _run(target, plan, criteria, options, log)
+        with serving_metrics(metrics, Path(plan.history), log) as served:
+            plan = target.prepare(plan, criteria, log)
+            result = _run(target, plan, criteria, options, log, served)
         _report(result, traffic, plan, junit, as_json=as_json)
     if result.unfinished:  # not raised, which would add a second document to the JSON
         CannotRunError(result.unfinished).show()
@@ -212,6 +217,7 @@ def _run(
     criteria: Criteria,
     options: list[str],
     log: Callable[[str], None],
+    metrics: LoadMetrics | None,
 ) -> LoadResult:
     """Announce the test, create its evidence folder, and run it."""
     folder = Path(plan.history).parent
@@ -219,11 +225,21 @@ def _run(
     _announce(criteria.profile, plan, log)
     folder.mkdir(parents=True, exist_ok=True)
     target.describe(folder, log)
-    reporter = ProgressReporter(log, lambda second: log(progress_line(second)))
+
+    def on_progress(second: Progress) -> None:
+        """Print a second of load, and keep the metrics up to date."""
+        log(progress_line(second))
+        if metrics:
+            metrics.catch_up()
+
+    reporter = ProgressReporter(log, on_progress)
     try:
-        return run_load_test(plan, criteria, target, reporter, options, save_plots)
+        result = run_load_test(plan, criteria, target, reporter, options, save_plots)
     finally:
         target.release(folder, log)
+    if metrics and not result.interrupted:
+        offer_final_counts(metrics, log)
+    return result
 
 
 def load_printer(as_json: bool) -> Callable[[str], None]:

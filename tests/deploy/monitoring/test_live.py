@@ -6,6 +6,7 @@ import json
 import math
 import queue
 import shutil
+import socket
 import subprocess
 import time
 from contextlib import ExitStack, closing
@@ -128,6 +129,8 @@ def test_the_dashboard_has_data_and_an_outage_sends_an_email(tmp_path, name):
         checkout.shell("./kessai stop a3")
         stack.await_data('kessai_alarm{kind="node-unreachable", about="a3"}')
         for query in dashboard_queries(root.name):
+            if "kessai_load_" in query:  # tested in test_load_job.py
+                continue
             if embedded or not any(each in query for each in EMBEDDED_ONLY):
                 stack.await_data(query)
 
@@ -143,3 +146,43 @@ def test_the_dashboard_has_data_and_an_outage_sends_an_email(tmp_path, name):
         assert "docs/monitoring.md#payments-are-down" in message.get_body().get_content()
         exporter.terminate()
         assert exporter.wait(LIMIT_S) == 0
+
+
+def test_load_of_two_processes_with_a_failover_is_scraped_with_the_reports_counts(tmp_path):
+    port = free_port()
+    with closing(Checkout(tmp_path)) as checkout, Stack(checkout) as stack:
+        stack.callback(checkout.shell, "./kessai down")
+        checkout.shell("./kessai up -t one-site-3node")
+        (root,) = tmp_path.glob(".kessai/clusters/*")
+        checkout.shell(f"./kessai monitoring --load {port}")
+        stack.spawn(
+            tools.find("prometheus"),
+            "--config.file=monitoring/prometheus.yml",
+            f"--web.listen-address={stack.prometheus}",
+            *("--storage.tsdb.path=tsdb", "--log.level=warn"),
+        )
+        command = ["./kessai", "load", "--rate=30", "--duration=25", f"--metrics={port}"]
+        options = {"cwd": tmp_path, "env": child_environment(), "text": True}
+
+        with socket.create_server(("127.0.0.1", port)):
+            refused = subprocess.run(command, capture_output=True, check=False, **options)
+        assert refused.returncode == 2
+        assert f"127.0.0.1:{port} (--metrics)" in refused.stderr
+        assert not list(tmp_path.glob(".kessai/load/*"))
+
+        command += ["--processes=2", "--json"]
+        load = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, **options))
+        stack.await_data("kessai_load_requests_total")
+        checkout.shell("./kessai stop --kill leader")
+        by_type = json.loads(load.communicate()[0])["by_type"]
+
+        counts = "sum by (type) (last_over_time(kessai_load_requests_total[10m]))"
+        stack.await_data(f"sum({counts}) == {sum(row['requests'] for row in by_type.values())}")
+        url = f"http://{stack.prometheus}/api/v1/query"
+        found = httpx.get(url, params={"query": counts}, trust_env=False, verify=False).json()
+        scraped = {row["metric"]["type"]: int(row["value"][1]) for row in found["data"]["result"]}
+        assert scraped == {name: row["requests"] for name, row in by_type.items()}
+        queries = [query for query in dashboard_queries(root.name) if "kessai_load_" in query]
+        assert len(queries) == 3
+        for query in queries:
+            stack.await_data(query)

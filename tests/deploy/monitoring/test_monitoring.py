@@ -3,6 +3,7 @@
 import re
 import socket
 import subprocess
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -17,6 +18,7 @@ from deploy.state import PROJECT
 from deploy.tls import certificates
 from deploy.topology import Host, HostService, find
 from kessai_wire.control_pb2 import NodeStatus
+from loadtest.load.live_metrics import LoadMetrics
 from node.api.errors import REASONS
 from node.metrics import DiskMetrics, Metrics
 from node.postgres.metrics import DatabaseMetrics
@@ -42,6 +44,7 @@ def real_metrics():
     collectors = (
         Metrics(NodeStatus, lambda: (0, 0.0)),
         DiskMetrics("/"),
+        LoadMetrics(Path("no-history")),
         DatabaseMetrics(NodeStatus),
         BackupMetrics().registry,
         ArchiveMetrics().registry,
@@ -157,6 +160,20 @@ def test_generated_prometheus_config_scrapes_host_services(prometheus_config):
     last = [job["static_configs"][-1]["targets"][0] for job in jobs]
     assert last == ["127.0.0.1:7303", "127.0.0.1:7403", "127.0.0.1:9", "h2:8"]
     assert [job["scrape_interval"] for job in jobs] == ["5s", "15s", "15s", "15s"]
+
+
+def test_load_job_exists_only_on_request_and_raises_no_alert_while_down(tmp_path):
+    def list_jobs(*options):
+        command = "monitoring", "-t", "one-site-3node", "--out", tmp_path, *options
+        assert kessai(*command).exit_code == 0
+        return yaml.safe_load((tmp_path / "prometheus.yml").read_text())["scrape_configs"]
+
+    *others, job = list_jobs("--load", "7310")
+    assert others == list_jobs()
+    assert job["static_configs"][0]["targets"] == ["127.0.0.1:7310"]
+    watched = re.findall(r'\bup\{job=~"(.+?)"', RULES)
+    assert watched
+    assert not any(re.fullmatch(pattern, job["job_name"]) for pattern in watched)
 
 
 def test_user_written_prometheus_config_is_not_overwritten(tmp_path):
