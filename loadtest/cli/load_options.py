@@ -304,7 +304,7 @@ def shared_limit_options(command: _Command) -> _Command:
             multiple=True,
             callback=lambda context, parameter, texts: _parse_limits(texts),
             help="A limit on one service or type of request, such as refund.max_p99_ms=300. "
-            "NAME is one of the limits above on latency or errors. Repeat it for more.",
+            "NAME is one of the limits above on latency, errors or declines. Repeat it for more.",
         ),
     )
     for option in reversed(options):

@@ -11,7 +11,7 @@ import msgspec
 from loadtest.client.history import History, Result, ResultRecord, once_per_history
 from loadtest.client.request import Request
 from loadtest.client.services import label
-from loadtest.evidence.outcomes import is_answered, is_undecided
+from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, is_answered, is_undecided
 from loadtest.evidence.payments import is_payment
 from loadtest.evidence.situations import is_abandoned
 
@@ -42,6 +42,7 @@ class RequestRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     server: str = ""
     code: str = ""
     heard_ms: float = 0.0
+    is_declined: bool = False
 
 
 @once_per_history
@@ -86,6 +87,7 @@ def _list_rows(history: History, began_ms: float) -> Iterator[RequestRow]:
                 server=_name_server(last),
                 code=last.code,
                 heard_ms=last.heard_ms,
+                is_declined=result is Result.DECLINED or last.code == DECLINED_BY_SYSTEM,
             )
 
 

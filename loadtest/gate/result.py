@@ -41,6 +41,7 @@ from loadtest.gate.steps import Step, estimate_steps
 from loadtest.gate.unfinished import CRITERIA as CRITERIA
 from loadtest.load.replay.compiler import Totals
 from loadtest.load.replay.row_index import break_down_run
+from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, display, error_percent
 from loadtest.runs.countdown import counting_down
 from loadtest.runs.seal import (
@@ -56,6 +57,7 @@ from loadtest.verdicts.claims import Claim, Scope, list_claims
 from loadtest.verdicts.decide import rule
 from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.peak import LoadPeak, create_peak_meter
 from loadtest.verdicts.request_figures import (
     ByType,
     LoadInterval,
@@ -81,7 +83,7 @@ class LoadResult:
     `unfinished` is what ended the run early, unless it was `interrupted`. `listing` is set for a
     user's own system, and `cluster` for a Kessai cluster from format 7 on. `warnings` are about
     the way in which the user's code was run, and decide nothing. Evidence before format 10 lacks
-    `total`, `by_type` and `over_time`.
+    `total`, `by_type` and `over_time`. `peak` is set from format 11 on, if the rate varied.
     """
 
     ruling: Ruling
@@ -118,6 +120,7 @@ class LoadResult:
     paused_ms: float = 0.0
     """The part of the downtime in which the generator stood still, if that is most of it."""
     outage_account: OutageAccount | None = None
+    peak: LoadPeak | None = None
 
     @property
     def sustained_step(self) -> ramp.RampStep | None:
@@ -172,7 +175,7 @@ def evaluate(
             result = _with_pause(result, history)
             begin(Step.LATENCY)
             if rules.has_request_figures:
-                result = with_request_figures(result, history, rules)
+                result = with_request_figures(result, history, rules, criteria.profile)
             breakdown = break_down_run(folder, history, result.figures.began_ms)
             if save_plots:
                 save_plots(folder, history, result.figures)
@@ -279,14 +282,20 @@ def _allow_for_early_end(checks: list[MeasuredCheck], criteria: Criteria) -> lis
     return checks
 
 
-def with_request_figures(result: LoadResult, history: History, rules: Rules) -> LoadResult:
-    """Add the figures of all requests, of each type and of each interval."""
-    by_type = measure_by_type(history, result.figures, rules)
+def with_request_figures(
+    result: LoadResult, history: History, rules: Rules, profile: Profile
+) -> LoadResult:
+    """Add the figures of all requests, of each type, of each interval and of the peak."""
+    figures = result.figures
+    by_type = measure_by_type(history, figures, rules)
+    meter = create_peak_meter(history, figures, profile) if rules.has_peak_and_declines else None
+    over_time = measure_over_time(history, figures, rules, meter)
     return replace(
         result,
-        total=add_up(by_type, result.figures, rules),
+        total=add_up(by_type, figures, rules),
         by_type=by_type,
-        over_time=measure_over_time(history, result.figures, rules),
+        over_time=over_time,
+        peak=meter.read() if meter else None,
     )
 
 

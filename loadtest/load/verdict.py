@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -20,6 +20,7 @@ from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.metrics import LATENCIES, SHARED_LIMITS, Metric
 from loadtest.verdicts.metrics import declined_percent as declined_percent
 from loadtest.verdicts.metrics import error_percent as error_percent
+from loadtest.verdicts.peak import find_busiest
 from loadtest.verdicts.requests import check_requests, list_default_limits
 from loadtest.verdicts.text import describe_check, describe_comparison
 from loadtest.verdicts.words import phrase
@@ -123,7 +124,7 @@ def share_served_in_time(
     periods = [(figures.began_ms + 1000 * start_s, figures.began_ms + 1000 * end_s)]
     if profile.name in ("replay", "table") and requests:
         starts_ms = history.scratch.sort((due_ms for due_ms, _ in requests), float)
-        periods += [_busiest(starts_ms, span_ms) for span_ms in _PEAK_SPANS_MS]
+        periods += [find_busiest(starts_ms, span_ms) for span_ms in _PEAK_SPANS_MS]
     unsent, shares = sum(each.slots for each in history.unsent), []
     for from_ms, to_ms in periods:
         due = served = 0
@@ -134,24 +135,6 @@ def share_served_in_time(
         if due or unsent:
             shares.append(served / (due + unsent))
     return min(shares, default=if_none_due)
-
-
-def _busiest(times_ms: Sequence[float], span_ms: float) -> tuple[float, float]:
-    """Return the start and end of the first `span_ms` window that contains the most timestamps.
-
-    `times_ms` must be sorted.
-    """
-    trailing = enumerate(times_ms)
-    first, first_ms = next(trailing)
-    most = 0
-    end_ms = first_ms
-    for last, last_ms in enumerate(times_ms):
-        while first_ms < last_ms - span_ms:
-            first, first_ms = next(trailing)
-        if last - first > most:
-            most = last - first
-            end_ms = last_ms
-    return end_ms - span_ms, end_ms
 
 
 def list_checks(

@@ -14,6 +14,7 @@ from loadtest.reports.usage_panels import Line, Panel
 from loadtest.reports.usage_plot import Series
 from loadtest.reports.words import filled, word
 from loadtest.verdicts.metrics import PERCENTILES, Metric
+from loadtest.verdicts.peak import count_planned
 from loadtest.verdicts.request_figures import LoadInterval
 
 
@@ -100,11 +101,8 @@ def _to_series(positions: Iterable[float], values: Iterable[float | None]) -> Se
 
 
 def _planned_rate(profile: Profile, interval: LoadInterval) -> float:
-    at_peak_s = sum(
-        share * max(0.0, min(end_s, interval.until_s) - max(start_s, interval.from_s))
-        for start_s, end_s, share in profile.intervals
-    )
-    return profile.rate * at_peak_s / (interval.until_s - interval.from_s)
+    planned = count_planned(profile, interval.from_s, interval.until_s)
+    return planned / (interval.until_s - interval.from_s)
 
 
 def _rate_panel(lines: tuple[Line, ...]) -> Panel:

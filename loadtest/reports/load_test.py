@@ -112,7 +112,8 @@ def _build(folder: Path, say: Callable[[str], None]) -> LoadTestReport:
             result = with_claims(result, target, history)
             begin(Step.LATENCY)
             if result.total is None:
-                result = with_request_figures(result, history, rules_of(manifest.format))
+                rules = rules_of(manifest.format)
+                result = with_request_figures(result, history, rules, criteria.profile)
             breakdown = break_down_run(folder, history, result.figures.began_ms)
     return LoadTestReport(
         folder=folder.name,

@@ -10,6 +10,7 @@ from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.conclusion import conclude, describe_error, describe_harms, describe_service
+from loadtest.reports.peak_text import describe_peak
 from loadtest.reports.request_tables import format_rate, label_type
 from loadtest.reports.verdict_text import list_stories
 from loadtest.reports.words import filled, join_words, paragraph, word
@@ -109,6 +110,8 @@ def _describe_rate(result: LoadResult) -> BilingualText:
         return same("")
     rates = map(format_rate, (total.served_per_s, total.offered_per_s))
     latencies = (format_value(metric, total.read(metric)) for metric in (Metric.P50, Metric.P99))
+    if result.peak:
+        return paragraph([describe_peak(result.peak), filled("load_mean", *rates, *latencies)])
     return filled("load_served", *rates, *latencies)
 
 

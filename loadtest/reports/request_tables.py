@@ -50,23 +50,31 @@ def format_rate(per_s: float) -> str:
 
 def type_table(by_type: ByType, total: RequestFigures | None = None) -> Table:
     """Return a row for each service and type, and for a load test's unsent requests and `total`."""
-    headings = map(word, ("column_type", "column_requests", "column_errors", "column_served"))
+    columns = "type", "requests", "errors", "declined", "served"
+    headings = (word(f"column_{name}") for name in columns)
     table: Table = [(*headings, *map(label_latency, LATENCIES))]
     table += [_type_row(label_type(name), figures) for name, figures in by_type.items()]
     if total:
         unsent = total.requests - sum(figures.requests for figures in by_type.values())
         if unsent:
-            cells = [f"{unsent:,}", f"{unsent:,}", "0", *("–" for _ in LATENCIES)]
+            cells = [f"{unsent:,}", f"{unsent:,}", "0", "0", *("–" for _ in LATENCIES)]
             table.append((word("row_unsent"), *map(same, cells)))
         table.append(_type_row(word("row_total"), total))
     return table
 
 
 def _type_row(label: BilingualText, figures: RequestFigures) -> Sequence[BilingualText]:
-    errors = f"{figures.errors:,}"
-    if figures.errors:
-        errors += f" ({format_value(Metric.ERROR_PERCENT, figures.read(Metric.ERROR_PERCENT))})"
-    cells = [f"{figures.requests:,}", errors, format_rate(figures.served_per_s)]
+    def format_count(count: int | None, metric: Metric) -> str:
+        if count is None:
+            return "–"
+        return f"{count:,} ({format_value(metric, figures.read(metric))})" if count else "0"
+
+    cells = [
+        f"{figures.requests:,}",
+        format_count(figures.errors, Metric.ERROR_PERCENT),
+        format_count(figures.declined, Metric.DECLINED_PERCENT),
+        format_rate(figures.served_per_s),
+    ]
     cells += [format_value(metric, figures.read(metric)) for metric in LATENCIES]
     return label, *map(same, cells)
 

@@ -16,6 +16,7 @@ from loadtest.reports.words import as_heading, filled, word
 from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.metrics import PERCENTILES, Metric
+from loadtest.verdicts.peak import LoadPeak
 from loadtest.verdicts.text import BASELINE, format_limit, format_value
 
 if TYPE_CHECKING:
@@ -71,15 +72,34 @@ def list_load_tiles(result: LoadResult) -> Iterator[Tile]:
                 label = filled("at_that_rate", as_heading(metric.label))
                 yield Tile(label, format_value(metric, value))
     elif total:
-        yield Tile(word("offered_rate"), format_value(Metric.THROUGHPUT, total.offered_per_s))
-        yield Tile(word("served_rate"), format_value(Metric.THROUGHPUT, total.served_per_s))
+        tiles = _rate_tiles(total.offered_per_s, total.served_per_s)
         for metric in (*PERCENTILES, Metric.ERROR_PERCENT):
-            yield _metric_tile(metric, total.read(metric), checks)
+            tiles.append(_metric_tile(metric, total.read(metric), checks))
+        if result.peak:
+            yield from _peak_tiles(result.peak)
+            tiles = [tile._replace(label=filled("in_the_whole_run", tile.label)) for tile in tiles]
+        yield from tiles
         if result.was_disturbed:
             tile = _metric_tile(Metric.DOWNTIME, result.figures.longest_gap_ms, checks)
             is_ongoing = result.figures.downtime_ongoing
             yield tile._replace(value=f"≥ {tile.value}") if is_ongoing else tile
     yield from _harm_tiles(result.findings, result.losses)
+
+
+def _rate_tiles(offered_per_s: float, served_per_s: float) -> list[Tile]:
+    return [
+        Tile(word("offered_rate"), format_value(Metric.THROUGHPUT, offered_per_s)),
+        Tile(word("served_rate"), format_value(Metric.THROUGHPUT, served_per_s)),
+    ]
+
+
+def _peak_tiles(peak: LoadPeak) -> list[Tile]:
+    tiles = [
+        *_rate_tiles(peak.offered_per_s, peak.served_per_s),
+        _metric_tile(Metric.P99, peak.latency.get(Metric.P99), ()),
+        _metric_tile(Metric.ERROR_PERCENT, peak.error_percent, ()),
+    ]
+    return [tile._replace(label=filled("at_the_peak", tile.label)) for tile in tiles]
 
 
 def _metric_tile(metric: Metric, value: float | None, checks: Sequence[MeasuredCheck]) -> Tile:

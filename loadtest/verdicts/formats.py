@@ -65,6 +65,9 @@ class Rules:
     spares_follow_up_sample: bool
     """The declines in Kessai's sample of refunds and captures are part of no outage."""
 
+    has_peak_and_declines: bool
+    """A load test has the figures of its peak, and each type of request counts its declines."""
+
     def has(self, metric: Metric) -> bool:
         """Whether evidence of this format has a metric."""
         return metric.definition.first_format <= self.evidence_format
@@ -92,4 +95,5 @@ def rules_of(evidence_format: int) -> Rules:
         has_request_figures=evidence_format >= 10,
         spares_follow_up_sample=evidence_format >= 11,
         judges_each_step=evidence_format >= 11,
+        has_peak_and_declines=evidence_format >= 11,
     )

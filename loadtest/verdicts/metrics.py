@@ -247,7 +247,7 @@ class Metric(enum.StrEnum):
         "declined_percent",
         "declined",
         "不承認",
-        Trait.SUFFERED,
+        Trait.SUFFERED | Trait.BY_TYPE,
         read=declined_percent,
         limit_name="max_declined_percent",
         help="Declined payments.",

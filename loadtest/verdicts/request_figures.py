@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from operator import attrgetter, itemgetter
 from typing import Final, TypeVar
@@ -15,6 +15,7 @@ from loadtest.evidence.metrics import Figures, quantile_rank
 from loadtest.evidence.requests import RequestRow, sort_by_wait
 from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.metrics import LATENCIES, PERCENTILES, Metric
+from loadtest.verdicts.peak import PeakMeter
 
 _MAX_INTERVALS: Final = 240
 _Key = TypeVar("_Key", bound=Hashable)
@@ -25,7 +26,8 @@ class RequestFigures:
     """What became of some requests. `latency` is empty if none of them completed.
 
     `errors` were refused or timed out, even if a retry succeeded later. `served_per_s` counts the
-    responses that arrived while the load ran.
+    responses that arrived while the load ran. `declined` is a part of `answered`. Evidence before
+    format 11 has neither.
     """
 
     requests: int
@@ -36,6 +38,8 @@ class RequestFigures:
     offered_per_s: float
     served_per_s: float
     latency: dict[Metric, float]
+    answered: int | None = None
+    declined: int | None = None
 
     def read(self, metric: Metric) -> float | None:
         """Return the value of a metric; None if it was not measured."""
@@ -47,6 +51,8 @@ class RequestFigures:
             Metric.REFUSED_PERCENT: 100.0 * self.refused / requests,
             Metric.UNDECIDED_PERCENT: 100.0 * self.undecided / requests,
         }
+        if self.answered:
+            values[Metric.DECLINED_PERCENT] = 100.0 * (self.declined or 0) / self.answered
         return (values | self.latency).get(metric)
 
 
@@ -73,6 +79,8 @@ class _Counts:
     refused: int = 0
     unknown: int = 0
     undecided: int = 0
+    answered: int = 0
+    declined: int = 0
     offered: int = 0
     served: int = 0
     timed: int = 0
@@ -94,7 +102,10 @@ def measure_by_type(
     rows = sort_by_wait(history, figures.began_ms)
     from_ms = figures.began_ms if steady_ms is None else steady_ms
     percentiles = filter(rules.has, PERCENTILES)
-    return measure_groups(rows, from_ms, figures.stopped_ms, percentiles, name_groups)
+    by_type = measure_groups(rows, from_ms, figures.stopped_ms, percentiles, name_groups)
+    if rules.has_peak_and_declines:
+        return by_type
+    return {name: replace(each, answered=None, declined=None) for name, each in by_type.items()}
 
 
 def measure_groups(
@@ -127,6 +138,8 @@ def measure_groups(
             refused=count.refused,
             unknown=count.unknown,
             undecided=count.undecided,
+            answered=count.answered,
+            declined=count.declined,
             offered_per_s=_to_rate(count.offered, stopped_ms - from_ms),
             served_per_s=_to_rate(count.served, stopped_ms - from_ms),
             latency=latency if count.has_completion else {},
@@ -140,6 +153,9 @@ def _count(counts: _Counts, row: RequestRow, from_ms: float, stopped_ms: float) 
         counts.errors += 1
         counts.refused += row.is_refused
         counts.unknown += row.is_unknown
+    if row.is_answered or row.is_declined:
+        counts.answered += 1
+        counts.declined += row.is_declined
     if row.is_undecided:
         counts.undecided += 1
     elif row.is_answered and from_ms <= row.due_ms + row.wait_ms <= stopped_ms:
@@ -156,7 +172,7 @@ def add_up(by_type: ByType, figures: Figures, rules: Rules) -> RequestFigures:
     """Return the total of a load test, with the unsent requests and the latency of its payments."""
     parts = by_type.values()
     latency = {metric: metric.read(figures) or 0.0 for metric in LATENCIES if rules.has(metric)}
-    return RequestFigures(
+    total = RequestFigures(
         requests=figures.slots,
         errors=sum(part.errors for part in parts) + figures.unsent,
         refused=figures.refused,
@@ -166,10 +182,22 @@ def add_up(by_type: ByType, figures: Figures, rules: Rules) -> RequestFigures:
         served_per_s=math.fsum(part.served_per_s for part in parts),
         latency=latency if figures.payments else {},
     )
+    if not rules.has_peak_and_declines:
+        return total
+    return replace(
+        total,
+        answered=sum(part.answered or 0 for part in parts),
+        declined=sum(part.declined or 0 for part in parts),
+    )
 
 
-def measure_over_time(history: History, figures: Figures, rules: Rules) -> tuple[LoadInterval, ...]:
-    """Divide a load into equal intervals of about a second or more, and measure each."""
+def measure_over_time(
+    history: History, figures: Figures, rules: Rules, peak: PeakMeter | None = None
+) -> tuple[LoadInterval, ...]:
+    """Divide a load into equal intervals of about a second or more, and measure each.
+
+    The same pass over the requests feeds the meter of the `peak`.
+    """
     began_ms = figures.began_ms
     length_ms = figures.stopped_ms - began_ms
     if length_ms <= 0:
@@ -179,6 +207,8 @@ def measure_over_time(history: History, figures: Figures, rules: Rules) -> tuple
     rows = sort_by_wait(history, began_ms)
     offered, served, errors = (defaultdict[float, int](int) for _ in range(3))
     for row in filter(attrgetter("is_in_load"), rows):
+        if peak:
+            peak.add(row)
         due_ms = row.due_ms - began_ms
         offered[due_ms // interval_ms] += 1
         if row.is_error:

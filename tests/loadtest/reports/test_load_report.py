@@ -70,8 +70,8 @@ def test_page_has_the_rates_each_limit_and_each_type(run):
     assert "served 10.0 of the 10.0 requests/s" in text
     assert "(refund) 400 ms <= 300 ms ✗" in text
     assert "20.0 ms <= 50 ms ✓" in text
-    assert "credit refund 5 0 0.5 400 ms" in text
-    assert "total 100 0 10.0 20.0 ms 400 ms" in text
+    assert "credit refund 5 0 0 0.5 400 ms" in text
+    assert "total 100 0 0 10.0 20.0 ms 400 ms" in text
     assert "slowest type of request was credit refund" in text
 
 

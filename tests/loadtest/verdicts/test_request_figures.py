@@ -90,6 +90,8 @@ def test_figures_by_type_equal_a_naive_count(drawn, from_ms):
             "offered_per_s": pytest.approx(len(steady) / length_s),
             "served_per_s": pytest.approx(count_served(own, from_ms, END_MS) / length_s),
             "latency": latency,
+            "answered": sum(sent.result in COMPLETED for sent in own),
+            "declined": sum(sent.result is Result.DECLINED for sent in own),
         }
 
 

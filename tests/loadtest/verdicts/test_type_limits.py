@@ -14,6 +14,7 @@ from loadtest.drills.control.survey import service_probes
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import recheck
 from loadtest.reports.load_text import conclude_load_test
+from loadtest.reports.request_tables import type_table
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.verdicts.metrics import SHARED_LIMITS, Metric, Trait
 from node.ledger.services import PAIRS
@@ -53,6 +54,7 @@ def judge(request, tmp_path):
         ("max_refused", {"result": Result.REFUSED}, 5),
         ("max_refused_percent", {"result": Result.REFUSED}, 100),
         ("max_unknown", {"result": Result.UNKNOWN}, 5),
+        ("max_declined_percent", {"result": Result.DECLINED, "response_code": "51"}, 100),
     ],
 )
 def test_limit_judges_only_its_own_type(judge, name, changes, value):
@@ -80,6 +82,20 @@ def test_type_that_was_never_sent_misses_its_limit(judge, name):
 def test_type_with_only_errors_misses_a_limit_on_latency(judge, result):
     judged = judge(with_refunds(result=result), "refund.max_p99_ms=9000")
     assert list_misses(judged) == [(Metric.P99, "refund")]
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize("result", [Result.REFUSED, Result.UNKNOWN])
+def test_type_with_only_errors_misses_a_limit_on_declines(judge, result):
+    judged = judge(with_refunds(result=result), "refund.max_declined_percent=100")
+    assert list_misses(judged) == [(Metric.DECLINED_PERCENT, "refund")]
+
+
+def test_row_of_a_type_shows_its_declines():
+    verdict = judge_drill(with_refunds(result=Result.DECLINED, response_code="51"))
+    heading, refunds, others = ([cell.en for cell in row] for row in type_table(verdict.by_type))
+    column = heading.index("declined")
+    assert (refunds[column], others[column]) == ("5 (100%)", "0")
 
 
 def test_run_without_requests_misses_a_limit_on_errors(judge):

@@ -1,0 +1,18 @@
+"""The sentence about a load's peak."""
+
+from __future__ import annotations
+
+from deploy.bilingual import BilingualText
+from loadtest.reports.request_tables import format_rate
+from loadtest.reports.words import filled
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.peak import LoadPeak
+from loadtest.verdicts.text import format_value
+
+
+def describe_peak(peak: LoadPeak) -> BilingualText:
+    """Say what was offered and served at the peak, and how quickly."""
+    rates = format_rate(peak.served_per_s), format_rate(peak.offered_per_s)
+    if not peak.latency:
+        return filled("load_peak_unserved", *rates)
+    return filled("load_peak", *rates, format_value(Metric.P99, peak.latency[Metric.P99]))
