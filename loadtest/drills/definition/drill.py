@@ -35,7 +35,7 @@ from loadtest.drills.definition.keys import check_choice, check_non_negative, co
 from loadtest.drills.definition.mix import include_mix
 from loadtest.drills.definition.step_list import UNREADABLE_STEP, StepKinds, read_steps
 from loadtest.drills.definition.thresholds import Thresholds as Thresholds
-from loadtest.drills.definition.thresholds import lift_refusal_default
+from loadtest.drills.definition.thresholds import join_type_names, lift_refusal_default
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.prometheus.client import PrometheusSettings
@@ -67,6 +67,7 @@ NETNS_RATE: Final = 150.0
 """Default requests/s in network namespaces, where capacity is about half that on loopback."""
 
 _MODES: Final = ("in sync", "degraded", "batches", "one site")
+_HARMLESS_STEPS: Final = (Steady, Hold, Rate, Services, Heal, Operators, Await, AwaitInSync)
 _NON_NEGATIVE: Final = ("for_s", "within_s", "delay_ms", "longest_ms", "in_sync", "standby_in_sync")
 _DISPENSABLE: Final = ("thresholds", "load", "overrides", "about", "on", "longest_s", "settled")
 """The keys whose defaults can stand in for an invalid value while the other checks run."""
@@ -286,7 +287,7 @@ def parse_readable(raw: dict[str, Any], problems: Problems, *, has_cluster: bool
     raw["steps"] = ()
     if isinstance(raw.get("thresholds"), dict):
         with problems.catching(), files.naming("thresholds"):
-            raw["thresholds"] = lift_refusal_default(raw["thresholds"])
+            raw["thresholds"] = lift_refusal_default(join_type_names(raw["thresholds"]))
     drill = None
     with problems.catching():
         drill = schema.convert(raw, Drill)
@@ -379,7 +380,10 @@ def check_values(drill: Drill) -> None:
 
 
 def likely_mistakes(drill: Drill) -> Iterator[str]:
-    """Yield a warning if the drill's fixed waits add up to its timeout or more."""
+    """Yield a warning for each setting with which the drill cannot pass."""
+    is_undisturbed = all(isinstance(step, _HARMLESS_STEPS) for step in drill.steps)
+    if drill.thresholds.max_backlog_ms is not None and is_undisturbed:
+        yield "it has no fault, so it will miss max_backlog_ms; add a fault, or remove that limit"
     waits_s = sum(getattr(step, "for_s", 0) for step in drill.steps if not isinstance(step, Fault))
     if waits_s >= drill.longest_s:
         yield (

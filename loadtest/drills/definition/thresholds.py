@@ -172,6 +172,32 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return tuple(key for key in (*keys, "approval_gap_ms") if getattr(self, key) is not None)
 
 
+def join_type_names(table: dict[str, object]) -> dict[str, object]:
+    """Return a file's thresholds, in which `by_type.credit.refund` names one type of request.
+
+    TOML reads that spelling as a table within a table.
+    """
+    by_type = table.get("by_type")
+    if not isinstance(by_type, dict):
+        return table
+    joined: dict[str, object] = {}
+    for selector, entries in by_type.items():
+        if not (isinstance(entries, dict) and entries):
+            joined[selector] = entries
+            continue
+        limits = {}
+        for name, entry in entries.items():
+            if isinstance(entry, dict) and not name.startswith("max"):
+                if f"{selector}.{name}" in by_type:
+                    raise ValueError(f"by_type: {selector}.{name} is given twice; keep one")
+                joined[f"{selector}.{name}"] = entry
+            else:
+                limits[name] = entry
+        if limits:
+            joined[selector] = limits
+    return table | {"by_type": joined}
+
+
 def lift_refusal_default(table: dict[str, object]) -> dict[str, object]:
     """Return a file's thresholds without the default of `refused_percent`, if a key replaces it.
 

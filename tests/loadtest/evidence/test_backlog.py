@@ -2,13 +2,15 @@
 
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from loadtest.client.history import Result
+from loadtest.drills.definition.drill import find, likely_mistakes
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.verdicts.metrics import Metric
-from tests.loadtest.invented_runs import FAULT, Sent, judge_drill, list_misses, sales
+from tests.loadtest.invented_runs import FAULT, Sent, judge_drill, list_misses, parse_drill, sales
 
 MISSED = [(Metric.BACKLOG, "")]
 
@@ -61,6 +63,14 @@ def test_hiccup_in_the_last_moment_counts_as_cleared():
 def test_limit_is_missed_without_a_fault():
     assert judge_drill(sales()).backlog is None
     assert list_misses(judge_drill(sales(), "max_backlog_ms = 60000")) == MISSED
+
+
+def test_limit_without_a_fault_is_warned_of_before_the_run():
+    assert "max_backlog_ms" in next(likely_mistakes(parse_drill("max_backlog_ms = 500")))
+    with_fault = msgspec.structs.replace(
+        parse_drill("max_backlog_ms = 500"), steps=find("leader-crash").steps
+    )
+    assert not list(likely_mistakes(with_fault))
 
 
 def test_backlog_of_the_generator_is_inconclusive():

@@ -65,6 +65,14 @@ def test_limit_judges_only_its_own_type(judge, name, changes, value):
     assert (missed.ruling, list_misses(missed)) == (Ruling.FAIL, [(SHARED_LIMITS[name], "refund")])
 
 
+def test_dot_between_a_service_and_its_type_names_that_type():
+    drill = parse_drill("by_type.credit.refund.max_p99_ms = 300\nby_type.credit.max_refused = 1")
+    assert drill.thresholds.by_type == {
+        "credit refund": {"max_p99_ms": 300},
+        "credit": {"max_refused": 1},
+    }
+
+
 def test_service_is_measured_with_all_its_types_together(judge):
     requests = with_refunds(wait_ms=400)
     assert judge(requests, "credit.max_p50_ms=20").ruling is Ruling.PASS
