@@ -229,6 +229,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         commands=evidence.commands,
         measured_checks=verdict.measured_checks,
         by_type=verdict.by_type,
+        backlog=verdict.backlog,
         capacities=summary.carried,
         errors=verdict.errors,
         examples=evidence.examples,

@@ -28,6 +28,11 @@ class FigureRow(NamedTuple):
     ruling: Ruling | None = None
     is_main: bool = True
 
+    @property
+    def is_limited(self) -> bool:
+        """Whether it has a limit, or was judged without one."""
+        return bool(self.limit) or self.ruling is not None
+
 
 def list_drill_rows(
     rows: Iterable[Row], findings: Sequence[Finding], losses: Sequence[Loss]

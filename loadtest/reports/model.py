@@ -12,6 +12,7 @@ from deploy.bilingual import BilingualText
 from deploy.topology import Topology
 from loadtest.checkers import Finding
 from loadtest.drills.verdict.result import Row
+from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import Manifest
 from loadtest.evidence.charges import Listing, SystemFile
@@ -236,6 +237,7 @@ class DrillReport:
     measured_checks: tuple[MeasuredCheck, ...] = ()
     by_type: ByType = field(default_factory=dict)
     capacities: tuple[CapacityMeasured, ...] = ()
+    backlog: Backlog | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from deploy.bilingual import BilingualText
 from loadtest.checkers import Finding
 from loadtest.client.services import OFFERED
+from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.compare import count, seconds
@@ -17,6 +18,7 @@ from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.metrics import PERCENTILES, Metric
 from loadtest.verdicts.peak import LoadPeak
+from loadtest.verdicts.request_figures import sum_rates
 from loadtest.verdicts.text import BASELINE, format_limit, format_value
 
 if TYPE_CHECKING:
@@ -43,6 +45,8 @@ def list_tiles(report: DrillReport) -> Iterator[Tile]:
         yield Tile(
             label, seconds(outcome.worst_ms), seconds(limit_ms) if limit_ms else "", is_missed
         )
+    if report.backlog and not report.capacities:
+        yield _backlog_tile(report.backlog, report.measured_checks)
     if outcome.affected is not None:
         yield Tile(word("customers_affected"), count(outcome.affected))
     yield from _harm_tiles(report.findings, report.losses)
@@ -55,6 +59,9 @@ def list_tiles(report: DrillReport) -> Iterator[Tile]:
     is_delaying = report.capacities or (report.situations and not has_faults)
     if outcome.p99_ms is not None and not is_delaying:
         yield _metric_tile(Metric.P99, outcome.p99_ms or None, report.measured_checks)
+    if report.figures and report.by_type and not is_delaying:
+        _, served_per_s = sum_rates(report.by_type, report.figures)
+        yield Tile(word("served_rate"), format_value(Metric.THROUGHPUT, served_per_s))
     if outcome.services is not None:
         is_reduced = is_judged and outcome.services != len(OFFERED)
         yield Tile(word("services"), f"{outcome.services} / {len(OFFERED)}", "", is_reduced)
@@ -84,6 +91,11 @@ def list_load_tiles(result: LoadResult) -> Iterator[Tile]:
             is_ongoing = result.figures.downtime_ongoing
             yield tile._replace(value=f"≥ {tile.value}") if is_ongoing else tile
     yield from _harm_tiles(result.findings, result.losses)
+
+
+def _backlog_tile(backlog: Backlog, checks: Sequence[MeasuredCheck]) -> Tile:
+    tile = _metric_tile(Metric.BACKLOG, backlog.longest_ms, checks)
+    return tile._replace(value=f"≥ {tile.value}") if backlog.cleared_ms is None else tile
 
 
 def _rate_tiles(offered_per_s: float, served_per_s: float) -> list[Tile]:

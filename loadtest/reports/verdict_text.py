@@ -16,6 +16,7 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
 from loadtest.reports.capacity_text import describe_capacity
 from loadtest.reports.conclusion import conclude, describe_error, describe_harms, describe_service
+from loadtest.reports.request_tables import format_rate
 from loadtest.reports.words import filled, join_words, paragraph
 from loadtest.verdicts.checks import Status
 from loadtest.verdicts.claims import count_judged
@@ -23,6 +24,7 @@ from loadtest.verdicts.customer_text import describe_affected
 from loadtest.verdicts.earlier_text import describe_declines
 from loadtest.verdicts.loss_text import describe_loss, point_to_causes
 from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.request_figures import sum_rates
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.text import word_source
 from loadtest.verdicts.words import phrase
@@ -49,7 +51,15 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
     is_measured = states and states[0].saturation and verdict.course.is_complete
     if is_measured and verdict.ruling is not Ruling.PASS:
         sentences.append(describe_capacity(states, verdict.size))
-    return paragraph([*sentences, *_describe_backlog(verdict)])
+    return paragraph([*sentences, *_describe_backlog(verdict), *_describe_rate(verdict)])
+
+
+def _describe_rate(verdict: DrillVerdict) -> Iterator[BilingualText]:
+    # A capacity test has a rate for each state, and `retries` is not about load.
+    is_about_load = not (verdict.course.carried or verdict.is_only_provoked)
+    if verdict.figures and verdict.by_type and is_about_load:
+        offered_per_s, served_per_s = sum_rates(verdict.by_type, verdict.figures)
+        yield filled("drill_served", format_rate(served_per_s), format_rate(offered_per_s))
 
 
 def _describe_peaks_alone(verdict: DrillVerdict) -> BilingualText | None:

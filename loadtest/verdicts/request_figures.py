@@ -191,6 +191,14 @@ def add_up(by_type: ByType, figures: Figures, rules: Rules) -> RequestFigures:
     )
 
 
+def sum_rates(by_type: ByType, figures: Figures) -> tuple[float, float]:
+    """Return the offered and the served requests/s of a drill. Unsent ones were offered too."""
+    unsent_per_s = _to_rate(figures.unsent, figures.stopped_ms - figures.began_ms)
+    parts = by_type.values()
+    offered_per_s = math.fsum(part.offered_per_s for part in parts) + unsent_per_s
+    return offered_per_s, math.fsum(part.served_per_s for part in parts)
+
+
 def measure_over_time(
     history: History, figures: Figures, rules: Rules, peak: PeakMeter | None = None
 ) -> tuple[LoadInterval, ...]:

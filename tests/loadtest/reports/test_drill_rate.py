@@ -1,0 +1,26 @@
+"""A drill states its rate and its limits as a load test does."""
+
+import pytest
+
+from loadtest.client.history import Result, Unsent
+from loadtest.reports.verdict_text import describe_verdict
+from tests.loadtest.invented_runs import judge_drill, sales
+
+
+@pytest.mark.parametrize(
+    ("requests", "extra", "served"),
+    [
+        (sales(), (), "10.0"),
+        (sales()[:60], [Unsent("T0", 40)], "6.0"),
+        (sales(range(100), result=Result.REFUSED), (), "0"),
+    ],
+    ids=["served", "unsent", "only errors"],
+)
+def test_conclusion_gives_the_served_and_the_offered_rate(requests, extra, served):
+    conclusion = describe_verdict(judge_drill(requests, extra=extra))
+    assert f"served {served} of the 10.0 requests/s" in conclusion.en
+    assert f"10.0 件の要求のうち {served} 件" in conclusion.ja
+
+
+def test_drill_without_requests_claims_no_rate():
+    assert "requests/s" not in describe_verdict(judge_drill([])).en
