@@ -258,6 +258,8 @@ def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool
         refuse_options({"web_port"}, "needs --web")
     if sending.profile != "ramp":
         refuse_options({"min_rate"}, "needs --profile ramp")
+    else:
+        refuse_options({"max_backlog_ms"}, "cannot be used with a ramp, which ends in a backlog")
     if not baseline:
         refuse_options({"max_regression_percent"}, "needs --baseline")
 

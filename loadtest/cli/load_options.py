@@ -316,6 +316,11 @@ threshold_options: Final = option_group(
     "limits",
     LoadThresholds,
     shared_limit_options,
+    click.option(
+        "--max-backlog-ms",
+        type=Duration("ms"),
+        help="Threshold for the time until a backlog of late payments has cleared.",
+    ),
     click.option("--min-rate", type=Number(min=0), help="Requests/s that a ramp must sustain."),
     click.option(
         "--max-regression-percent",

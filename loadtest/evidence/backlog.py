@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -21,11 +21,13 @@ from loadtest.evidence.payments import SLOW_MS
 _TIMES_USUAL: Final = 2.0
 # No customer notices less, and a quick cluster's jitter reaches it.
 _LEAST_LATE_MS: Final = 250.0
+# About as long as a drill's first steady state.
+_FIRST_INTERVALS: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """The longest backlog of a drill. A payment was late if it took over `late_after_ms`.
+    """The longest backlog of a run. A payment was late if it took over `late_after_ms`.
 
     If the load ended in one, `final_wait_ms` is the longest wait of the payments that were open.
     """
@@ -50,20 +52,33 @@ def find_late_threshold_ms(history: History, steady_ms: float, fault_ms: float) 
     return max(_LEAST_LATE_MS, _TIMES_USUAL * quantile(usual_ms, 0.99))
 
 
+def estimate_late_threshold_ms(p99s_ms: Sequence[float]) -> float:
+    """Return that latency for a run without a known fault, from the p99 of each interval in turn.
+
+    The start shows the usual latency even if a backlog fills the rest of the run. The quickest
+    quarter shows it even if the start was cold, or had the fault.
+    """
+    at_start_ms = quantile(list(p99s_ms[:_FIRST_INTERVALS]), 0.5)
+    return max(_LEAST_LATE_MS, _TIMES_USUAL * min(at_start_ms, quantile(list(p99s_ms), 0.25)))
+
+
 def measure_backlog(
     history: History, figures: Figures, fault_ms: float, late_after_ms: float
 ) -> Backlog:
     """Measure the backlogs from the first fault on."""
     stopped_ms = figures.stopped_ms
     waits = [(figures.longest_gap_at_ms, figures.longest_gap_at_ms + figures.longest_gap_ms)]
-    on_time_ms = []
-    for payment in tally(history).payments:
-        until_ms = stopped_ms if payment.freed_ms == math.inf else payment.freed_ms
-        if payment.completed and until_ms - payment.due_ms <= late_after_ms:
-            on_time_ms.append(until_ms)
-        else:
-            waits.append((payment.due_ms, until_ms))
-    on_time_ms.sort()
+
+    def list_on_time() -> Iterator[float]:
+        """Yield when each payment that was on time ended, and add the others to `waits`."""
+        for payment in tally(history).payments:
+            until_ms = stopped_ms if payment.freed_ms == math.inf else payment.freed_ms
+            if payment.completed and until_ms - payment.due_ms <= late_after_ms:
+                yield until_ms
+            else:
+                waits.append((payment.due_ms, until_ms))
+
+    on_time_ms = history.scratch.sort(list_on_time(), float)  # a long run's do not fit in memory
     periods = _merge((wait for wait in waits if wait[1] > fault_ms), on_time_ms)
     if not periods:
         return Backlog(0.0, late_after_ms)

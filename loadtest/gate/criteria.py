@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
 from loadtest.client.history import History, Result
+from loadtest.evidence.backlog import Backlog, estimate_late_threshold_ms, measure_backlog
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.customers import Conditions, Impact, measure_impact
 from loadtest.evidence.metrics import Figures
@@ -27,11 +28,12 @@ from loadtest.load.verdict import (
 )
 from loadtest.verdicts.checks import MeasuredCheck, compare
 from loadtest.verdicts.formats import Rules
-from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.metrics import Metric, error_percent
 from loadtest.verdicts.periods import split_type_limits
-from loadtest.verdicts.request_figures import ByType
+from loadtest.verdicts.request_figures import ByType, list_p99s_over_time
 from loadtest.verdicts.requests import check_outage
 from loadtest.verdicts.type_limits import check_types, measure_limited_types
+from loadtest.verdicts.words import phrase
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +92,7 @@ class Measurements:
     has_died: bool = False
     system: SystemFile | None = None
     impact: Impact | None = None
+    backlog: Backlog | None = None
     limited_types: ByType = field(default_factory=dict)
     limit_checks: tuple[MeasuredCheck, ...] = ()
     """The checks of the limits on types, and of those that a ramp takes from its steps."""
@@ -147,6 +150,32 @@ def _time_requests(
         yield row.due_ms, row.heard_ms if is_counted or row.code == DECLINED_BY_SYSTEM else math.inf
 
 
+def with_backlog(
+    measured: Measurements,
+    history: History,
+    criteria: Criteria,
+    rules: Rules,
+    recorded: Backlog | None = None,
+) -> Measurements:
+    """Add the longest backlog. In an estimate, a payment is late as it was in the `recorded` one.
+
+    A ramp has none, because it overloads the system on purpose.
+    """
+    figures = measured.figures
+    if criteria.is_ramp or not (rules.has_load_backlog and figures.payments):
+        return measured
+    if recorded:
+        late_after_ms = recorded.late_after_ms
+    else:
+        late_after_ms = estimate_late_threshold_ms(list_p99s_over_time(history, figures, rules))
+    has_errors = error_percent(figures) > 0 or figures.unknown_at_end or figures.downtime_ongoing
+    if has_errors or max(figures.longest_wait_ms, figures.longest_gap_ms) > late_after_ms:
+        backlog = measure_backlog(history, figures, figures.began_ms, late_after_ms)
+    else:  # no payment was late, which saves a pass over the history
+        backlog = Backlog(figures.longest_gap_ms, late_after_ms)
+    return replace(measured, backlog=backlog)
+
+
 def with_impact(
     measured: Measurements,
     history: History,
@@ -180,12 +209,21 @@ def check_traffic(measured: Measurements, criteria: Criteria, rules: Rules) -> l
         checks = list_checks(figures, limits, measured.served_share, rules)
         checks += list_undecided_checks(figures, limits)
         checks += check_outage(measured.impact, limits.max_gap_ms)
+        if limits.max_backlog_ms is not None:
+            checks.append(_check_backlog(measured.backlog, limits.max_backlog_ms))
     checks += measured.limit_checks
     if measured.totals is not None and criteria.totals is not None:
         checks += _check_totals(measured.totals, criteria.totals)
     if criteria.baseline:
         checks += check_regressions(criteria.baseline, figures, rate, limits, measured.ranges)
     return checks
+
+
+def _check_backlog(backlog: Backlog | None, limit_ms: float) -> MeasuredCheck:
+    if backlog and backlog.cleared_ms is None:
+        reading = phrase("not_cleared", backlog.longest_ms)
+        return compare(Metric.BACKLOG, None, limit_ms, detail=reading.en, reading=reading)
+    return compare(Metric.BACKLOG, backlog.cleared_ms if backlog else None, limit_ms)
 
 
 def _approved_totals(history: History) -> Totals:

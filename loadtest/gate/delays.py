@@ -17,6 +17,7 @@ from loadtest.gate.criteria import (
     Measurements,
     check_traffic,
     measure_traffic,
+    with_backlog,
     with_impact,
     with_unserved,
 )
@@ -98,6 +99,8 @@ def _measure_undelayed(
     best = measure_traffic(run.history, figures, needed, rules, only_sent=only_sent)
     if criteria.baseline:
         best = replace(best, ranges=estimate_ranges(run.history))
+    if Metric.BACKLOG in missed:
+        best = with_backlog(best, run.history, criteria, rules, measured.backlog)
     if Metric.OUTAGE in missed:
         best = with_impact(best, run.history, criteria, measured.system, rules)
     best = replace(best, totals=with_unserved(best.totals, criteria.totals, run.unsent))

@@ -16,6 +16,7 @@ from loadtest.checkers import Finding, Verdict, combine_verdicts, run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.evidence import bundle, events
+from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import Listing
@@ -35,7 +36,7 @@ from loadtest.gate import delays, old_formats, ramp, unfinished
 from loadtest.gate.advice import advise_workers
 from loadtest.gate.baseline import Workload
 from loadtest.gate.criteria import Criteria as Criteria
-from loadtest.gate.criteria import measure_traffic, with_impact
+from loadtest.gate.criteria import measure_traffic, with_backlog, with_impact
 from loadtest.gate.sampling_error import Ranges, estimate_ranges
 from loadtest.gate.steps import Step, estimate_steps
 from loadtest.gate.unfinished import CRITERIA as CRITERIA
@@ -83,7 +84,8 @@ class LoadResult:
     `unfinished` is what ended the run early, unless it was `interrupted`. `listing` is set for a
     user's own system, and `cluster` for a Kessai cluster from format 7 on. `warnings` are about
     the way in which the user's code was run, and decide nothing. Evidence before format 10 lacks
-    `total`, `by_type` and `over_time`. `peak` is set from format 11 on, if the rate varied.
+    `total`, `by_type` and `over_time`. `peak` is set from format 11 on, if the rate varied, and
+    `backlog` if a payment completed outside a ramp.
     """
 
     ruling: Ruling
@@ -121,6 +123,7 @@ class LoadResult:
     """The part of the downtime in which the generator stood still, if that is most of it."""
     outage_account: OutageAccount | None = None
     peak: LoadPeak | None = None
+    backlog: Backlog | None = None
 
     @property
     def sustained_step(self) -> ramp.RampStep | None:
@@ -204,6 +207,7 @@ def _evaluate_history(
     usage = summarise_usage(history, figures.began_ms, figures.stopped_ms)
     target = bundle.read_target(folder)
     measured = measure_traffic(history, figures, criteria, rules)
+    measured = with_backlog(measured, history, criteria, rules)
     if rules.judges_customers:
         measured = with_impact(measured, history, criteria, target.system, rules)
     if rules.is_unified:
@@ -245,6 +249,7 @@ def _evaluate_history(
         unfinished=criteria.unfinished,
         listing=target.listing,
         impact=measured.impact,
+        backlog=measured.backlog,
         losses=checked.losses,
         examples=checked.examples,
         errors=count_errors(history, figures.began_ms),

@@ -63,6 +63,7 @@ class LoadThresholds:
     strict: bool = False
     require_healthy: bool = False
     by_type: dict[str, dict[str, float]] | None = None
+    max_backlog_ms: float | None = None
 
 
 def list_given_limits(limits: LoadThresholds) -> dict[Metric, float]:

@@ -8,10 +8,13 @@ from typing import Final
 from deploy.bilingual import BilingualText
 from deploy.plurals import count_of
 from loadtest.checkers import Finding, Verdict
+from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.errors import ErrorCount
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures
+from loadtest.evidence.payments import SLOW_MS
+from loadtest.reports.words import filled
 from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.metrics import Metric
@@ -65,6 +68,21 @@ def describe_service(
         yield phrase("unknown_outcomes", count_of(unknown, "request"), unknown)
     if Metric.NEEDED_REPAIR in missed:
         yield phrase("no_takeover")
+
+
+def describe_backlog(
+    backlog: Backlog | None, figures: Figures, outage_ms: float | None = None
+) -> Iterator[BilingualText]:
+    """Yield a sentence if customers waited much longer than the downtime or `outage_ms`."""
+    if not backlog or figures.downtime_ongoing:  # an endless outage has been named already
+        return
+    downtime_ms = outage_ms or figures.longest_gap_ms
+    far_above_ms = downtime_ms + max(downtime_ms, SLOW_MS, backlog.late_after_ms)
+    wait_ms = figures.longest_wait_ms
+    if backlog.final_wait_ms is not None:
+        yield filled("backlog_ongoing", backlog.final_wait_ms / 1000)
+    elif wait_ms > far_above_ms:
+        yield filled("backlog_long", wait_ms / 1000, backlog.longest_ms / 1000)
 
 
 def conclude(facts: Iterable[BilingualText | None], errors: Sequence[ErrorCount]) -> BilingualText:

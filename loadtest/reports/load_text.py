@@ -9,7 +9,13 @@ from deploy.bilingual import BilingualText, same
 from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
-from loadtest.reports.conclusion import conclude, describe_error, describe_harms, describe_service
+from loadtest.reports.conclusion import (
+    conclude,
+    describe_backlog,
+    describe_error,
+    describe_harms,
+    describe_service,
+)
 from loadtest.reports.peak_text import describe_peak
 from loadtest.reports.request_tables import format_rate, label_type
 from loadtest.reports.verdict_text import list_stories
@@ -38,6 +44,8 @@ def conclude_load_test(result: LoadResult) -> BilingualText:
     if result.was_disturbed and not result.figures.downtime_ongoing:
         downtime_s = result.figures.longest_gap_ms / 1000
         rate = paragraph([rate, filled("load_longest_downtime", downtime_s)])
+    if not (result.interrupted or result.unfinished):  # their last requests were cut off
+        rate = paragraph([rate, *describe_backlog(result.backlog, result.figures)])
     if result.ruling is Ruling.PASS:
         return paragraph([rate, conclude([_describe_charges(result), remark], ())])
     if result.ruling is Ruling.INCONCLUSIVE:

@@ -10,6 +10,7 @@ from loadtest.checkers import Finding
 from loadtest.client.services import OFFERED
 from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.losses import Loss
+from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.compare import count, seconds
 from loadtest.reports.model import DrillReport
@@ -90,6 +91,10 @@ def list_load_tiles(result: LoadResult) -> Iterator[Tile]:
             tile = _metric_tile(Metric.DOWNTIME, result.figures.longest_gap_ms, checks)
             is_ongoing = result.figures.downtime_ongoing
             yield tile._replace(value=f"≥ {tile.value}") if is_ongoing else tile
+        if backlog := result.backlog:
+            tile = _backlog_tile(backlog, checks)
+            if tile.limit or result.was_disturbed or backlog.longest_ms > SLOW_MS:
+                yield tile
     yield from _harm_tiles(result.findings, result.losses)
 
 

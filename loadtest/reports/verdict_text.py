@@ -11,11 +11,16 @@ from loadtest.checkers import Harm, Verdict
 from loadtest.drills.verdict.capacity import is_of_state
 from loadtest.drills.verdict.result import DrillVerdict
 from loadtest.evidence.operations import State
-from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
 from loadtest.reports.capacity_text import describe_capacity
-from loadtest.reports.conclusion import conclude, describe_error, describe_harms, describe_service
+from loadtest.reports.conclusion import (
+    conclude,
+    describe_backlog,
+    describe_error,
+    describe_harms,
+    describe_service,
+)
 from loadtest.reports.request_tables import format_rate
 from loadtest.reports.words import filled, join_words, paragraph
 from loadtest.verdicts.checks import Status
@@ -51,7 +56,9 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
     is_measured = states and states[0].saturation and verdict.course.is_complete
     if is_measured and verdict.ruling is not Ruling.PASS:
         sentences.append(describe_capacity(states, verdict.size))
-    return paragraph([*sentences, *_describe_backlog(verdict), *_describe_rate(verdict)])
+    if verdict.figures and not states:  # a capacity test builds backlogs on purpose
+        sentences += describe_backlog(verdict.backlog, verdict.figures, verdict.partial_outage_ms)
+    return paragraph([*sentences, *_describe_rate(verdict)])
 
 
 def _describe_rate(verdict: DrillVerdict) -> Iterator[BilingualText]:
@@ -80,21 +87,6 @@ def _describe_peaks_alone(verdict: DrillVerdict) -> BilingualText | None:
         return None
     source = word_source(verdict.limited_by, verdict.usage)
     return paragraph([filled("peak_excused", states[0].peak, source), capacity])
-
-
-def _describe_backlog(verdict: DrillVerdict) -> Iterator[BilingualText]:
-    """Yield a sentence if customers suffered much more than the downtime suggests."""
-    backlog, figures = verdict.backlog, verdict.figures
-    # A capacity test builds backlogs on purpose, and an endless outage has been named already.
-    if not (backlog and figures) or verdict.course.carried or figures.downtime_ongoing:
-        return
-    downtime_ms = verdict.partial_outage_ms or figures.longest_gap_ms
-    far_above_ms = downtime_ms + max(downtime_ms, SLOW_MS, backlog.late_after_ms)
-    wait_ms = figures.longest_wait_ms
-    if backlog.final_wait_ms is not None:
-        yield filled("backlog_ongoing", backlog.final_wait_ms / 1000)
-    elif wait_ms > far_above_ms:
-        yield filled("backlog_long", wait_ms / 1000, backlog.longest_ms / 1000)
 
 
 def list_details(verdict: DrillVerdict) -> Iterator[BilingualText]:

@@ -68,6 +68,9 @@ class Rules:
     has_peak_and_declines: bool
     """A load test has the figures of its peak, and each type of request counts its declines."""
 
+    has_load_backlog: bool
+    """A load test measures its backlog, as a drill does."""
+
     def has(self, metric: Metric) -> bool:
         """Whether evidence of this format has a metric."""
         return metric.definition.first_format <= self.evidence_format
@@ -96,4 +99,5 @@ def rules_of(evidence_format: int) -> Rules:
         spares_follow_up_sample=evidence_format >= 11,
         judges_each_step=evidence_format >= 11,
         has_peak_and_declines=evidence_format >= 11,
+        has_load_backlog=evidence_format >= 11,
     )

@@ -369,6 +369,7 @@ class Metric(enum.StrEnum):
         "滞留の解消までの時間",
         Trait.TIME | Trait.SUFFERED | Trait.SCALED | Trait.MAIN,
         drill_field="max_backlog_ms",
+        check_name="time to clear the backlog",
         first_format=10,
     )
     RESUMPTION = Definition(

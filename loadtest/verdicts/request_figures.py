@@ -10,10 +10,10 @@ from functools import cache
 from operator import attrgetter, itemgetter
 from typing import Final, TypeVar
 
-from loadtest.client.history import History
+from loadtest.client.history import History, once_per_history
 from loadtest.evidence.metrics import Figures, quantile_rank
 from loadtest.evidence.requests import RequestRow, sort_by_wait
-from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.metrics import LATENCIES, PERCENTILES, Metric
 from loadtest.verdicts.peak import PeakMeter
 
@@ -207,11 +207,9 @@ def measure_over_time(
     The same pass over the requests feeds the meter of the `peak`.
     """
     began_ms = figures.began_ms
-    length_ms = figures.stopped_ms - began_ms
-    if length_ms <= 0:
+    if figures.stopped_ms <= began_ms:
         return ()
-    count = max(1, min(_MAX_INTERVALS, round(length_ms / 1000)))
-    interval_ms = length_ms / count
+    count, interval_ms = _divide_load(figures)
     rows = sort_by_wait(history, began_ms)
     offered, served, errors = (defaultdict[float, int](int) for _ in range(3))
     for row in filter(attrgetter("is_in_load"), rows):
@@ -223,7 +221,7 @@ def measure_over_time(
             errors[due_ms // interval_ms] += 1
         if row.is_answered and not row.is_undecided:
             served[(due_ms + row.wait_ms) // interval_ms] += 1
-    percentiles = measure_intervals(history, began_ms, interval_ms, filter(rules.has, PERCENTILES))
+    percentiles = _measure_latencies(history, began_ms, interval_ms, rules.evidence_format)
     return tuple(
         LoadInterval(
             from_s=round(number * interval_ms / 1000, 3),
@@ -235,6 +233,30 @@ def measure_over_time(
         )
         for number in range(count)
     )
+
+
+def list_p99s_over_time(history: History, figures: Figures, rules: Rules) -> list[float]:
+    """Return the p99 latency of each interval of `measure_over_time` that has one."""
+    if figures.stopped_ms <= figures.began_ms:
+        return []
+    count, interval_ms = _divide_load(figures)
+    latencies = _measure_latencies(history, figures.began_ms, interval_ms, rules.evidence_format)
+    return [latencies[number][Metric.P99] for number in range(count) if latencies[number]]
+
+
+def _divide_load(figures: Figures) -> tuple[int, float]:
+    """Return the number of a load's intervals, and their length in milliseconds."""
+    length_ms = figures.stopped_ms - figures.began_ms
+    count = max(1, min(_MAX_INTERVALS, round(length_ms / 1000)))
+    return count, length_ms / count
+
+
+@once_per_history
+def _measure_latencies(
+    history: History, began_ms: float, interval_ms: float, evidence_format: int
+) -> defaultdict[float, dict[Metric, float]]:
+    metrics = filter(rules_of(evidence_format).has, PERCENTILES)
+    return measure_intervals(history, began_ms, interval_ms, metrics)
 
 
 def measure_intervals(
