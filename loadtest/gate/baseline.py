@@ -23,6 +23,7 @@ from loadtest.load.verdict import LoadThresholds, check_downtime, declined_perce
 from loadtest.runs.seal import VERDICT
 from loadtest.verdicts.checks import MeasuredCheck, Status, compare
 from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.peak import LoadPeak
 from loadtest.verdicts.request_figures import (
     ByType,
     LoadInterval,
@@ -67,6 +68,7 @@ class Baseline:
     total: RequestFigures | None = None
     by_type: ByType = field(default_factory=dict)
     over_time: tuple[LoadInterval, ...] = ()
+    peak: LoadPeak | None = None
 
 
 def read_baseline(path: Path, workload: Workload) -> Baseline:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -13,6 +14,7 @@ from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
 from deploy.inputs.tables.header import fold
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.values import InputError, clean, parse_number, quote
+from kessai_wire.values import JST
 from loadtest.load.schedule import MAX_RATE, MAX_TERMINALS, Profile
 from loadtest.load.summary import TrafficSummary
 from loadtest.load.times import TIME_COLUMNS, TimeReader
@@ -82,6 +84,7 @@ def load_rate_table(
         terminals=min(MAX_TERMINALS, terminals),
         shape=tuple(rate / peak for rate in rates),
         starts=tuple((at_s - times[0]) / duration_s for at_s in times),
+        clock_s=None if reader.kind == "an elapsed time" else _to_clock(times[0], duration_s),
     )
     summary = TrafficSummary(
         **vars(table.summary()),
@@ -92,6 +95,12 @@ def load_rate_table(
         requests=round(profile.requests * peak / peak_rate),
     )
     return RateTable(profile, summary)
+
+
+def _to_clock(start_s: float, duration_s: float) -> tuple[float, float]:
+    start = datetime.fromtimestamp(start_s, JST)
+    since_midnight = start - start.replace(hour=0, minute=0, second=0, microsecond=0)
+    return since_midnight.total_seconds(), since_midnight.total_seconds() + duration_s
 
 
 def _read_steps(table: CsvTable, reader: TimeReader) -> tuple[list[float], list[float], float]:

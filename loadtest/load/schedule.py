@@ -16,6 +16,7 @@ from typing import Final
 MAX_RATE: Final = 1_000_000
 MAX_TERMINALS: Final = 5000
 NEAR_PEAK: Final = 0.9
+DAY_S: Final = 86_400
 _ARRIVALS_AT_ONCE: Final = 16
 PAUSED: Final = 1e-12  # the multiplier for a rate of 0, which `ScheduleClock` cannot invert
 
@@ -92,7 +93,8 @@ class Profile:
     """A load profile: the request rate over time.
 
     `rate` is the peak in requests/s. `shape` has its fractions for intervals that are of equal
-    length, or begin at the fractions of the duration in `starts`.
+    length, or begin at the fractions of the duration in `starts`. `clock_s` has the times of day
+    that its start and its end stand for, in seconds since the first midnight.
     """
 
     name: str
@@ -102,6 +104,7 @@ class Profile:
     terminals: int
     shape: tuple[float, ...] = (1.0,)
     starts: tuple[float, ...] = ()
+    clock_s: tuple[float, float] | None = None
 
     @property
     def intervals(self) -> list[tuple[float, float, float]]:
@@ -132,6 +135,7 @@ _PROFILES: Final = (
         "24 hours in minutes: peaks in the morning, at noon and in the evening",
         *(1000, 240, 300),
         _BY_THE_HOUR,
+        clock_s=(0, DAY_S),
     ),
 )
 

@@ -9,12 +9,13 @@ from dataclasses import dataclass, replace
 from deploy.bilingual import BilingualText
 from loadtest.gate.ramp import RampStep
 from loadtest.load.schedule import Profile
+from loadtest.load.table_clock import TableClock
 from loadtest.reports.request_tables import label_latency
 from loadtest.reports.usage_panels import Line, Panel
 from loadtest.reports.usage_plot import Series
 from loadtest.reports.words import filled, word
 from loadtest.verdicts.metrics import PERCENTILES, Metric
-from loadtest.verdicts.peak import count_planned
+from loadtest.verdicts.peak import LoadPeak, count_planned
 from loadtest.verdicts.request_figures import LoadInterval
 
 
@@ -26,12 +27,16 @@ class RunCharts:
     unit: str
     panels: tuple[Panel, ...]
     marks: Sequence[tuple[float, BilingualText]] = ()
+    clock: TableClock | None = None
 
 
 def chart_over_time(
     intervals: Sequence[LoadInterval],
     planned: Profile | None = None,
     marks: Sequence[tuple[float, BilingualText]] = (),
+    *,
+    peak: LoadPeak | None = None,
+    clock: TableClock | None = None,
 ) -> RunCharts | None:
     """Chart the rates and the percentiles of each interval; None if there is none.
 
@@ -40,9 +45,16 @@ def chart_over_time(
     """
     if not intervals:
         return None
+    interval_s, length_s = intervals[0].until_s, intervals[-1].until_s
+    if peak:
+        when = filled("peak_time", peak.time_of_day) if peak.time_of_day else ""
+        marks = [*marks, (_middle_s(peak), filled("mark_peak", when, peak.from_s, peak.until_s))]
+        # Unless an interval lies within the peak, each point would average it with quieter times.
+        if peak.until_s - peak.from_s < 2 * interval_s:
+            intervals = sorted([*intervals, _to_interval(peak)], key=_middle_s)
 
     def to_series(values: Iterable[float | None]) -> Series:
-        return _to_series(((each.from_s + each.until_s) / 2 for each in intervals), values)
+        return _to_series(map(_middle_s, intervals), values)
 
     offered = [interval.offered_per_s for interval in intervals]
     if planned:
@@ -56,8 +68,23 @@ def chart_over_time(
         metric: to_series(interval.latency.get(metric) for interval in intervals)
         for metric in PERCENTILES
     }
-    panels = _rate_panel(rates), *_latency_panels(latencies, 1.5 * intervals[0].until_s)
-    return RunCharts(intervals[-1].until_s, " s", panels, marks)
+    panels = _rate_panel(rates), *_latency_panels(latencies, 1.5 * interval_s)
+    return RunCharts(length_s, " s", panels, marks, clock)
+
+
+def _middle_s(period: LoadInterval | LoadPeak) -> float:
+    return (period.from_s + period.until_s) / 2
+
+
+def _to_interval(peak: LoadPeak) -> LoadInterval:
+    return LoadInterval(
+        from_s=peak.from_s,
+        until_s=peak.until_s,
+        offered_per_s=peak.offered_per_s,
+        served_per_s=peak.served_per_s,
+        errors_per_s=peak.offered_per_s * peak.error_percent / 100,
+        latency=peak.latency,
+    )
 
 
 def chart_ramp(steps: Sequence[RampStep], sustained_rate: float | None) -> RunCharts | None:

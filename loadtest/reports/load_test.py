@@ -29,6 +29,7 @@ from loadtest.gate.result import (
 from loadtest.gate.steps import Step, estimate_steps
 from loadtest.gate.unfinished import is_unsealed, lacks_only_verdict, read_unsealed
 from loadtest.load.replay.row_index import break_down_run
+from loadtest.load.table_clock import TableClock
 from loadtest.reports import page
 from loadtest.reports.drift import Drift
 from loadtest.reports.figure_rows import list_load_rows
@@ -208,8 +209,11 @@ def label_leader_changes(report: LoadTestReport) -> list[tuple[float, BilingualT
 def _chart_over_time(report: LoadTestReport) -> list[RunCharts]:
     result, profile, baseline = report.result, report.criteria.profile, report.criteria.baseline
     marks = label_leader_changes(report)
-    current = chart_over_time(result.over_time, profile if result.figures.unsent else None, marks)
+    clock = TableClock.of(profile)
+    planned = profile if result.figures.unsent else None
+    current = chart_over_time(result.over_time, planned, marks, peak=result.peak, clock=clock)
     if not (baseline and current):
         return on_shared_scales(current)
-    earlier = chart_over_time(baseline.over_time, profile if baseline.figures.unsent else None)
+    planned = profile if baseline.figures.unsent else None
+    earlier = chart_over_time(baseline.over_time, planned, peak=baseline.peak, clock=clock)
     return on_shared_scales(earlier, current)

@@ -155,7 +155,12 @@ def environment(*folders: Path) -> jinja2.Environment:
         same=same,
         asked=_checker_description,
         style=Markup("".join(path.read_text(encoding="utf-8") for path in _STYLES)),
-        script=Markup((_TEMPLATES / "switches.js").read_text(encoding="utf-8")),
+        script=Markup(
+            "".join(
+                (_TEMPLATES / name).read_text(encoding="utf-8")
+                for name in ("switches.js", "pointer.js")
+            )
+        ),
         chart_of=charts.Chart,
         label_width=charts.label_width,
         percent_of=percent_of,

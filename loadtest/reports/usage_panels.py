@@ -71,6 +71,13 @@ class Panel:
             previous_s = at_s
         return "".join(f"M{' '.join(points)}h0" for points in parts)
 
+    def list_points(self, line: Line) -> str:
+        """Return a line's positions and displayed values for pointer.js, as in "0.5=20 ms|"."""
+        return "|".join(
+            f"{round(position, 1):g}={self.value_format.format(value)}"
+            for position, value in line.series
+        )
+
     def _share_of_height(self, value: float, top: float) -> float:
         if self.decades is None:
             return value / top

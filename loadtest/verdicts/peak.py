@@ -14,6 +14,7 @@ from loadtest.client.history import History
 from loadtest.evidence.metrics import Figures, quantile_of_sorted
 from loadtest.evidence.requests import RequestRow, sort_by_wait
 from loadtest.load.schedule import Profile
+from loadtest.load.table_clock import TableClock
 from loadtest.verdicts.metrics import PERCENTILES, Metric
 
 # In less time, a rate mostly shows on which side of the period's edges a few responses fell.
@@ -27,6 +28,7 @@ class LoadPeak:
 
     `served_per_s` counts the responses that arrived in it. `error_percent` and `latency` are those
     of the requests and payments that were due in it. `latency` is empty if none completed.
+    `time_of_day`, such as "12:00–13:00", is empty unless the load follows a clock.
     """
 
     from_s: float
@@ -35,12 +37,16 @@ class LoadPeak:
     served_per_s: float
     error_percent: float
     latency: dict[Metric, float]
+    time_of_day: str = ""
 
 
 class PeakMeter:
     """Measures a period from all of a load's requests, which it must get shortest wait first."""
 
-    def __init__(self, began_ms: float, from_s: float, until_s: float, min_offered: float) -> None:
+    def __init__(
+        self, began_ms: float, from_s: float, until_s: float, min_offered: float, time_of_day: str
+    ) -> None:
+        self._time_of_day = time_of_day
         self._from_s, self._until_s = from_s, until_s
         self._from_ms, self._until_ms = began_ms + 1000 * from_s, began_ms + 1000 * until_s
         self._min_offered = min_offered
@@ -73,6 +79,7 @@ class PeakMeter:
             served_per_s=round(self._served / length_s, 3),
             error_percent=round(100 * (self._errors + unsent) / max(1, offered), 3),
             latency=latency if self._waits_ms else {},
+            time_of_day=self._time_of_day,
         )
 
 
@@ -93,7 +100,9 @@ def create_peak_meter(history: History, figures: Figures, profile: Profile) -> P
     from_s, until_s = period[0], min(period[1], length_s)
     # An unsent request has no time. Without the plan, an overload would seem to lower the peak.
     planned = count_planned(profile, from_s, until_s) if figures.unsent else 0.0
-    return PeakMeter(figures.began_ms, from_s, until_s, planned)
+    clock = TableClock.of(profile)
+    time_of_day = f"{clock.label(period[0])}–{clock.label(period[1])}" if clock else ""
+    return PeakMeter(figures.began_ms, from_s, until_s, planned, time_of_day)
 
 
 def count_planned(profile: Profile, from_s: float, until_s: float) -> float:

@@ -1,0 +1,60 @@
+"""The charts of a load whose rate varies."""
+
+from dataclasses import replace
+
+import pytest
+
+from loadtest.load.rate_table import read_rate_table
+from loadtest.load.schedule import CATALOGUE
+from loadtest.load.table_clock import TableClock
+from loadtest.reports import load_test
+from loadtest.reports.load_charts import chart_over_time
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.peak import LoadPeak
+from loadtest.verdicts.request_figures import LoadInterval
+from tests.loadtest.invented_runs import judge_load, sales
+
+
+def read_table(folder, rows):
+    path = folder / "rates.csv"
+    path.write_text(f"time,rate\n{rows}")
+    return replace(read_rate_table(path), duration_s=10)
+
+
+@pytest.mark.soak(ci=True)
+def test_page_of_a_table_shows_its_hours_and_has_its_values(tmp_path):
+    profile = read_table(tmp_path, "9:00,5\n12:00,10\n13:00,5\n14:00,0\n")
+    result = judge_load(tmp_path / "run", sales(), profile=profile)
+    assert result.peak.time_of_day == "12:00–13:00"
+    load_test.write(load_test.read(tmp_path / "run"), tmp_path / "report.html")
+    page = (tmp_path / "report.html").read_text(encoding="utf-8")
+    assert "At the peak (12:00–13:00)" in page
+    assert ">10:00</text>" in page
+    assert 'data-points="0.5=20 ms|1.5=20 ms|' in page
+
+
+def test_table_of_elapsed_times_has_no_clock(tmp_path):
+    assert TableClock.of(read_table(tmp_path, "0,5\n6,80\n9,0\n")) is None
+
+
+def test_day_has_a_tick_every_four_hours():
+    ticks = TableClock.of(CATALOGUE["day"]).list_ticks(240)
+    assert (ticks[0], ticks[3], ticks[-1]) == ((0, "00:00"), (120, "12:00"), (240, "+1d 00:00"))
+
+
+def test_peak_that_is_shorter_than_an_interval_keeps_its_height():
+    rates = {"offered_per_s": 10, "served_per_s": 10, "errors_per_s": 0}
+    intervals = [
+        LoadInterval(from_s=at_s, until_s=at_s + 360, latency={Metric.P99: 20}, **rates)
+        for at_s in range(0, 3600, 360)
+    ]
+    peak = LoadPeak(
+        from_s=400,
+        until_s=460,
+        offered_per_s=500,
+        served_per_s=450,
+        error_percent=10,
+        latency={Metric.P99: 900},
+    )
+    panels = chart_over_time(intervals, peak=peak).panels
+    assert [line.peak for panel in panels for line in panel.lines] == [500, 450, 50, 900]
