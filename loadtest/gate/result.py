@@ -40,6 +40,7 @@ from loadtest.gate.criteria import measure_traffic, with_backlog, with_impact
 from loadtest.gate.sampling_error import Ranges, estimate_ranges
 from loadtest.gate.steps import Step, estimate_steps
 from loadtest.gate.unfinished import CRITERIA as CRITERIA
+from loadtest.load.peak_period import create_peak_meter
 from loadtest.load.replay.compiler import Totals
 from loadtest.load.replay.row_index import break_down_run
 from loadtest.load.schedule import Profile
@@ -58,7 +59,7 @@ from loadtest.verdicts.claims import Claim, Scope, list_claims
 from loadtest.verdicts.decide import rule
 from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.peak import LoadPeak, create_peak_meter
+from loadtest.verdicts.peak import LoadPeak
 from loadtest.verdicts.request_figures import (
     ByType,
     LoadInterval,

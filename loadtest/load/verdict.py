@@ -13,6 +13,7 @@ from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, is_served
 from loadtest.evidence.outcomes import is_undecided as is_undecided
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_most
+from loadtest.load.peak_period import find_busiest
 from loadtest.load.schedule import Profile
 from loadtest.verdicts.capacity import MIN_RATE_SHARE as MIN_RATE_SHARE
 from loadtest.verdicts.checks import MeasuredCheck, Status, compare, limit_or_default
@@ -20,7 +21,6 @@ from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.metrics import LATENCIES, SHARED_LIMITS, Metric
 from loadtest.verdicts.metrics import declined_percent as declined_percent
 from loadtest.verdicts.metrics import error_percent as error_percent
-from loadtest.verdicts.peak import find_busiest
 from loadtest.verdicts.requests import check_requests, list_default_limits
 from loadtest.verdicts.text import describe_check, describe_comparison
 from loadtest.verdicts.words import phrase

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 from deploy.bilingual import BilingualText
 from loadtest.gate.ramp import RampStep
+from loadtest.load.peak_period import count_planned
 from loadtest.load.schedule import Profile
 from loadtest.load.table_clock import TableClock
 from loadtest.reports.request_tables import label_latency
@@ -15,7 +16,7 @@ from loadtest.reports.usage_panels import Line, Panel
 from loadtest.reports.usage_plot import Series
 from loadtest.reports.words import filled, word
 from loadtest.verdicts.metrics import PERCENTILES, Metric
-from loadtest.verdicts.peak import LoadPeak, count_planned
+from loadtest.verdicts.peak import LoadPeak
 from loadtest.verdicts.request_figures import LoadInterval
 
 

@@ -10,8 +10,9 @@ from loadtest.client import history_file
 from loadtest.client.scratch import IN_MEMORY
 from loadtest.gate.baseline import Workload
 from loadtest.gate.result import Criteria, evaluate
+from loadtest.load.peak_period import find_busiest
 from loadtest.load.schedule import Profile
-from loadtest.load.verdict import LoadThresholds, _busiest
+from loadtest.load.verdict import LoadThresholds
 from loadtest.runs.seal import EVENTS
 from tests.loadtest.damaged_evidence import write_damaged_evidence
 
@@ -41,7 +42,7 @@ def test_busiest_window_is_the_first_with_the_most_requests(span_ms):
     for seed in range(1, 50):
         times_ms = sorted(Random(seed).choices(range(100), k=seed))
         end_ms = max(times_ms, key=lambda end: sum(end - span_ms <= at <= end for at in times_ms))
-        assert _busiest(times_ms, span_ms) == (end_ms - span_ms, end_ms)
+        assert find_busiest(times_ms, span_ms) == (end_ms - span_ms, end_ms)
 
 
 @pytest.mark.soak(ci=True)
