@@ -58,7 +58,7 @@ def estimate_late_threshold_ms(p99s_ms: Sequence[float]) -> float:
     The start shows the usual latency even if a backlog fills the rest of the run. The quickest
     quarter shows it even if the start was cold, or had the fault.
     """
-    at_start_ms = quantile(list(p99s_ms[:_FIRST_INTERVALS]), 0.5)
+    at_start_ms = min(p99s_ms[:_FIRST_INTERVALS], default=0.0)
     return max(_LEAST_LATE_MS, _TIMES_USUAL * min(at_start_ms, quantile(list(p99s_ms), 0.25)))
 
 

@@ -61,7 +61,7 @@ def test_drill_report_plots_usage_only_if_its_evidence_has_samples(tmp_path, sec
     history = replace(evidence.history, generator=found.generator, machine=found.machine)
     report = build(replace(evidence, history=history))
     html = page.html(compare([report]))
-    assert html.count('<figure class="scatter usage">') == figures
+    assert html.count('<figure class="scatter usage"') == figures
     fault = f'<line x1="{report.latency_plot.x_percent(KILLED_MS / 1000)}%"'
     assert html.count(fault) == 1 + figures
     assert "<i>a3" not in html
