@@ -20,6 +20,7 @@ _ACTIONS: Final = {
     "freeze": BilingualText("{0} froze {1}", "{0}が {1} を凍結しました"),
     "stop": BilingualText("{0} stopped {1}", "{0}が {1} を停止しました"),
     "restart": BilingualText("{0} restarted {1}", "{0}が {1} を再起動しました"),
+    "operation": BilingualText("{0} ran the operation {1}", "{0}が作業 {1} を実行しました"),
     "halt": BilingualText("{1} halted itself", "{1} が自ら停止しました"),
 }
 _OTHER_FAULT: Final = BilingualText(

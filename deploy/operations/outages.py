@@ -50,6 +50,7 @@ class RecordedFault:
     """Something that hit `processes`: "kill", "freeze", "stop", "restart", "halt" or a drill's.
 
     `site` is set if it hit every node of that site. `repaired_ms` is when it was undone.
+    If it `is_shared`, `processes` names something on which all depend, such as a link.
     """
 
     at_ms: int
@@ -57,6 +58,7 @@ class RecordedFault:
     processes: tuple[str, ...]
     site: str = ""
     repaired_ms: int | None = None
+    is_shared: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -373,13 +375,19 @@ def _classify_transfer(term: _Term, transfer: EventRecord, faults: Sequence[Reco
 def _list_causes(
     term: _Term, site: SiteLayout, began_ms: int | None, *, is_site_down: bool
 ) -> tuple[RecordedFault, ...]:
-    """Return the faults that hit the leader or, if its whole site failed, any node there."""
+    """Return the faults that hit the leader or, if its whole site failed, any node there.
+
+    Without those, return the faults of shared equipment that were in force.
+    """
     victims = {term.leader, *site.nodes} if is_site_down else {term.leader}
     causes: list[RecordedFault] = []
-    for fault in term.faults:
+    in_force = [
+        fault
+        for fault in term.faults
+        if fault.repaired_ms is None or began_ms is None or fault.repaired_ms >= began_ms
+    ]
+    for fault in in_force:
         if victims.isdisjoint(fault.processes):
-            continue
-        if fault.repaired_ms is not None and began_ms is not None and fault.repaired_ms < began_ms:
             continue
         if fault.action == "restart" and (causes or term.leader not in fault.processes):
             continue  # it was the repair
@@ -387,7 +395,7 @@ def _list_causes(
         parts = site.nodes if len(site.nodes) > 1 else site.processes
         is_whole_site = set(parts) <= set(fault.processes)
         causes.append(replace(fault, site=site.name if is_whole_site else ""))
-    return tuple(causes)
+    return tuple(causes or (fault for fault in in_force if fault.is_shared))
 
 
 def _find_wait(term: _Term, reports: Sequence[EventRecord], symptom: str) -> tuple[str, int]:

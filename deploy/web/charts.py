@@ -25,6 +25,8 @@ _MIN_SPAN_S: Final = 10
 
 _BOUNDS_MS: Final = (0.0, *(1000 * each for each in LATENCY_S), CEILING_MS)
 _MIN_MARKED_OUTAGE_MS: Final = 100.0
+_LABEL_PERCENT: Final = 10.0
+"""The width of an outage's label, as a share of the chart's."""
 
 
 class TrafficHistory:
@@ -90,12 +92,14 @@ class TrafficHistory:
         recent = [each for at, each in self._latencies.items() if at >= now_ms // 1000 - 3]
         return recent[-1] if recent else None
 
-    def longest_outage(
+    def list_outages(
         self, now_ms: int, *, serving: bool, takeovers_ms: Iterable[int] = ()
-    ) -> Outage | None:
-        """Returns the longest recent downtime, if any, given the times when leaders took over."""
+    ) -> list[Outage]:
+        """Returns each recent downtime, longest first, given the times when leaders took over."""
         commits = [each for each in self._entries if each[1]]
-        return self.outages.longest(commits, now_ms, serving=serving, takeovers_ms=takeovers_ms)
+        return self.outages.list_outages(
+            commits, now_ms, serving=serving, takeovers_ms=takeovers_ms
+        )
 
     def _requests_per_second(self, now_ms: int) -> list[int]:
         """Counts the committed requests in each second of the chart's time span."""
@@ -108,20 +112,28 @@ class TrafficHistory:
 
     # Charts ------ ------------------------------------------------------------------------------
 
-    def plots(self, now_ms: int, pause: Outage | None) -> dict[str, Any]:
-        """Builds the console's throughput and latency charts, with a given outage marked."""
+    def plots(self, now_ms: int, outages: Sequence[Outage]) -> dict[str, Any]:
+        """Builds the console's throughput and latency charts, and marks the `outages`.
+
+        They must be in order of length, because a shorter one is labelled only if there is room.
+        """
         # The axis grows with the traffic, which would otherwise begin as a sliver at its end.
         span_s = int(min(SECONDS, max(_MIN_SPAN_S, (now_ms - self._first_ms) / 1000)))
         seconds = self._requests_per_second(now_ms)[-span_s:]
         most = top_of(seconds, 10)
         first = now_ms // 1000 - span_s
         waits = [self._latencies.get(first + offset) for offset in range(span_s)]
-        holes, flags = [], []
-        if pause is not None and pause.seconds * 1000 > _MIN_MARKED_OUTAGE_MS:
-            at = (pause.from_ms / 1000 - first) / span_s
-            holes = [(round(at * span_s, 2), round(pause.seconds, 2))]
-            middle = round(100 * (at + pause.seconds / span_s / 2), 2)
-            flags = [(middle, f"{pause.seconds:.2f} s", pause.seconds < 1)]
+        holes = []
+        flags: list[tuple[float, str, bool]] = []
+        for outage in outages:
+            if outage.seconds * 1000 <= _MIN_MARKED_OUTAGE_MS:
+                continue
+            at_s = outage.from_ms / 1000 - first
+            holes.append((round(at_s, 2), round(outage.seconds, 2)))
+            middle = round(100 * (at_s + outage.seconds / 2) / span_s, 2)
+            is_crowded = any(label and abs(x - middle) < _LABEL_PERCENT for x, label, _ in flags)
+            label = "" if is_crowded else f"{outage.seconds:.2f} s"
+            flags.append((middle, label, outage.seconds < 1))
         return {
             "seconds": span_s,
             "rate": steps(seconds, most),

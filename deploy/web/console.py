@@ -43,13 +43,13 @@ def page(
     """Builds the template variables of the web console's cluster status page."""
     cluster, now_ms = snapshot.cluster, snapshot.cluster.at_ms
     takeovers_ms = [each.at_ms for each in cluster.events if each.kind == "serving"]
-    outage = history.longest_outage(
+    outages = history.list_outages(
         now_ms, serving=cluster.leader is not None, takeovers_ms=takeovers_ms
     )
     return {
         "now": local(now_ms, "%H:%M:%S"),
         "answer": _banner(snapshot),
-        "figures": _figures(cluster, history, outage),
+        "figures": _figures(cluster, history, outages[0] if outages else None),
         "sites": [_site(cluster, site.name) for site in cluster.topology.sites],
         "link": _link(cluster),
         "third": _witness(cluster),
@@ -59,7 +59,7 @@ def page(
             alarm_view.group(cluster, each, is_local=is_local) for each in group_alarms(cluster)
         ],
         "next": list(forecast_failure_impact(cluster, is_local=is_local)),
-        "course": history.plots(now_ms, outage),
+        "course": history.plots(now_ms, outages),
         "events": [_event(each) for each in reversed(cluster.events[-_MAX_EVENTS:])],
         "planned": list(_upcoming_window_rows(snapshot)),
     }

@@ -46,6 +46,10 @@ class Outage:
         """The outage's duration in seconds."""
         return (self.to_ms - self.from_ms) / 1000
 
+    def overlaps(self, other: Outage) -> bool:
+        """Whether the two have some time in common."""
+        return self.from_ms < other.to_ms and other.from_ms < self.to_ms
+
 
 class OutageFinder:
     """Collects the evidence that payments were waiting."""
@@ -82,10 +86,10 @@ class OutageFinder:
         self._interruptions = [each for each in self._interruptions if each[1] >= before_ms]
         self._slow_requests = [each for each in self._slow_requests if each[1] >= before_ms]
 
-    def longest(
+    def list_outages(
         self, commits: Commits, now_ms: int, *, serving: bool, takeovers_ms: Iterable[int]
-    ) -> Outage | None:
-        """Return the longest payment downtime, given the times at which leaders took over."""
+    ) -> list[Outage]:
+        """Return each payment downtime, longest first, given when leaders took over."""
         found = [
             *self._during_slow_requests(commits),
             *(_during_interruption(commits, *each) for each in self._interruptions),
@@ -104,7 +108,12 @@ class OutageFinder:
             from_ms = max(self._leader_seen_ms, _last_commit_before(commits, now_ms))
             if _is_steady(commits, from_ms, now_ms):
                 found.append(Outage(from_ms, now_ms))
-        return max(filter(None, found), key=lambda each: each.seconds, default=None)
+        # Several observations can show the same outage.
+        outages: list[Outage] = []
+        for outage in sorted(filter(None, found), key=lambda each: -each.seconds):
+            if not any(outage.overlaps(longer) for longer in outages):
+                outages.append(outage)
+        return outages
 
     def _during_slow_requests(self, commits: Commits) -> Iterator[Outage]:
         """Yield an outage for each slow request that coincided with a gap between commits."""

@@ -9,6 +9,7 @@ import enum
 from dataclasses import dataclass, field
 
 from deploy.bilingual import BilingualText
+from deploy.operations.outages import OutageAccount
 from deploy.topology import Topology
 from loadtest.checkers import Finding
 from loadtest.drills.verdict.result import Row
@@ -238,6 +239,7 @@ class DrillReport:
     by_type: ByType = field(default_factory=dict)
     capacities: tuple[CapacityMeasured, ...] = ()
     backlog: Backlog | None = None
+    outage_account: OutageAccount | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ import msgspec
 from markupsafe import Markup, escape
 
 from deploy.bilingual import BilingualText, same
+from deploy.operations.outage_text import DRILL, tell
 from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
 from loadtest.evidence.errors import format_utc
@@ -161,6 +162,7 @@ def environment(*folders: Path) -> jinja2.Environment:
                 for name in ("switches.js", "pointer.js")
             )
         ),
+        story_of=lambda report: tell(report.outage_account, actor=DRILL),
         chart_of=charts.Chart,
         label_width=charts.label_width,
         percent_of=percent_of,

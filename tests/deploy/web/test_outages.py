@@ -11,7 +11,7 @@ from node.metrics import LATENCY_S
 END_MS = 60_000
 
 
-def observe(
+def poll(
     commits_ms,
     leader_at=lambda at_ms: "a1",
     slow=None,
@@ -29,8 +29,13 @@ def observe(
         links = [AcquirerStatus(name="cards", approved=sum(buckets) * acquired)]
         history.sample_latency(at_ms, "a1", list(buckets), links)
     serving = leader_at(END_MS) is not None
-    outage = history.longest_outage(END_MS, serving=serving, takeovers_ms=takeovers_ms)
-    return outage and round(outage.seconds, 1)
+    return history, history.list_outages(END_MS, serving=serving, takeovers_ms=takeovers_ms)
+
+
+def observe(*arguments, **options):
+    """Return the longest downtime in seconds, or None."""
+    _, outages = poll(*arguments, **options)
+    return round(outages[0].seconds, 1) if outages else None
 
 
 def traffic(*periods_ms):
@@ -95,3 +100,15 @@ def test_wait_for_an_acquirer_is_not_downtime_unless_busy_traffic_stalls(
     commits, acquired, downtime_s
 ):
     assert observe(commits, slow={12_000: 1.1}, acquired=acquired) == downtime_s
+
+
+def test_chart_marks_every_outage_once():
+    def leader_at(at_ms):
+        return "a1" if at_ms < 10_500 else "a2" if at_ms < 30_500 else "b1"
+
+    commits = traffic((0, 10_200), (10_500, 30_100), (30_900, 50_000))
+    history, outages = poll(commits, leader_at, slow={31_000: 0.8})
+    assert [label for _, label, _ in history.plots(END_MS, outages)["flags"]] == [
+        "0.80 s",
+        "0.30 s",
+    ]

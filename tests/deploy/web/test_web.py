@@ -44,7 +44,7 @@ def test_traffic_history_gives_per_second_rates_and_latency_percentiles() -> Non
 
 @pytest.mark.parametrize(("age_s", "span_s"), [(0, 10), (3, 10), (45, 45), (900, SECONDS)])
 def test_charts_span_the_traffic_so_far(age_s, span_s):
-    plots = traffic_history((age_s, 0), rate=2).plots(NOW_MS, None)
+    plots = traffic_history((age_s, 0), rate=2).plots(NOW_MS, ())
     assert plots["seconds"] == plots["rate"].count("H") == span_s
     assert 2 <= len(plots["axis"]) <= 6
 
