@@ -121,10 +121,14 @@ class OutageAccount:
 
 @dataclass(slots=True)
 class _Term:
-    """A leader's term: its events and faults since it last began to serve."""
+    """A leader's term: its events and faults since it last began to serve.
+
+    `down` has the processes that an operator has killed or stopped, also in earlier terms.
+    """
 
     leader: str
     since_ms: int | None
+    down: set[str] = field(default_factory=set)
     events: list[EventRecord] = field(default_factory=list)
     faults: list[RecordedFault] = field(default_factory=list)
 
@@ -224,12 +228,12 @@ def _list_outages(
                 term.leader = str(failover.facts["previous"])
             if term.leader:
                 yield _explain(term, sites, event.source, event.at_ms, failover)
-            term = _Term(event.source, event.at_ms)
+            term = _Term(event.source, event.at_ms, term.down)
         elif _resumes(term, sites, event):
             yield _explain(term, sites, term.leader, event.at_ms, None)
-            term = _Term(term.leader, event.at_ms)
+            term = _Term(term.leader, event.at_ms, term.down)
         else:
-            _add_event(term, event)
+            _add_event(term, sites, event)
     term.faults += injected
     if _is_down(term, sites):
         yield _explain(term, sites, "", None, None)
@@ -243,10 +247,11 @@ def _find_failover(events: Sequence[EventRecord], position: int) -> EventRecord 
     return None
 
 
-def _add_event(term: _Term, event: EventRecord) -> None:
+def _add_event(term: _Term, sites: Sequence[SiteLayout], event: EventRecord) -> None:
     term.events.append(event)
     if event.kind in ("restart-requested", "started"):
         started = set(event.why.split(", "))
+        term.down -= started
         term.faults = [
             replace(fault, repaired_ms=event.at_ms)
             if fault.repaired_ms is None and started >= set(fault.processes)
@@ -255,7 +260,15 @@ def _add_event(term: _Term, event: EventRecord) -> None:
         ]
     if event.kind in _ACTIONS:
         processes = tuple(event.why.split(", "))
-        term.faults.append(RecordedFault(event.at_ms, _ACTIONS[event.kind], processes))
+        # A command on a site lists only those of its processes that were still running.
+        site = _find_site(term.leader, sites)
+        is_whole_site = len(processes) > 1 and set(site.processes) <= {*processes, *term.down}
+        action = _ACTIONS[event.kind]
+        term.faults.append(
+            RecordedFault(event.at_ms, action, processes, site.name if is_whole_site else "")
+        )
+        if action in ("kill", "stop"):
+            term.down.update(processes)
     elif event.kind == "halted":
         term.faults.append(RecordedFault(event.at_ms, "halt", (event.source,)))
     elif event.kind == "served":  # this coordinator takes its report back
@@ -394,7 +407,7 @@ def _list_causes(
         # Where a site has only one node, its loss differs from the site's by the other processes.
         parts = site.nodes if len(site.nodes) > 1 else site.processes
         is_whole_site = set(parts) <= set(fault.processes)
-        causes.append(replace(fault, site=site.name if is_whole_site else ""))
+        causes.append(replace(fault, site=site.name if is_whole_site else fault.site))
     return tuple(causes or (fault for fault in in_force if fault.is_shared))
 
 

@@ -65,6 +65,15 @@ def test_second_site_loss_names_the_cooldown_and_the_time_in_one_site():
     assert all(paragraph.ja != paragraph.en for paragraph in tell(account))
 
 
+@pytest.mark.parametrize(("is_restarted", "site"), [(False, "a"), (True, "")])
+def test_kill_of_all_that_still_runs_in_a_site_is_the_loss_of_that_site(is_restarted, site):
+    events = [command(100, "kill", "a3"), command(1000, "kill", "e1, a1, a2, ca")]
+    if is_restarted:
+        events.append(command(200, "restart", "a3"))
+    (outage,) = account_of(*events, *site_loss(1000, 1700, "a1", "b1")).outages
+    assert outage.faults[-1].site == site
+
+
 def test_switchover_is_planned_even_if_another_node_wins_the_election():
     (outage,) = account_of(
         event(900, "sato@ops", "switch-asked"),
