@@ -301,7 +301,7 @@ def with_request_figures(
         total=add_up(by_type, figures, rules),
         by_type=by_type,
         over_time=over_time,
-        peak=meter.read() if meter else None,
+        peak=meter.read(rules) if meter else None,
     )
 
 

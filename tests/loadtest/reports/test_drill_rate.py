@@ -3,6 +3,8 @@
 import pytest
 
 from loadtest.client.history import Result, Unsent
+from loadtest.reports import page
+from loadtest.reports.compare import compare
 from loadtest.reports.verdict_text import describe_verdict
 from tests.loadtest.invented_runs import judge_drill, sales
 
@@ -20,6 +22,15 @@ def test_conclusion_gives_the_served_and_the_offered_rate(requests, extra, serve
     conclusion = describe_verdict(judge_drill(requests, extra=extra))
     assert f"served {served} of the 10.0 requests/s" in conclusion.en
     assert f"10.0 件の要求のうち {served} 件" in conclusion.ja
+
+
+@pytest.mark.soak(ci=True)
+def test_page_has_the_rate_the_backlog_and_the_limits_before_its_charts(drill_report):
+    html = page.html(compare([drill_report]))
+    top, _, rest = html.partition('<figure class="wide timeline"')
+    for text in ("Requests served", "Time to clear the backlog", '<table class="limits">'):
+        assert text in top
+    assert "Other figures" in rest
 
 
 def test_drill_without_requests_claims_no_rate():

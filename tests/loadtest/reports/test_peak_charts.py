@@ -12,6 +12,7 @@ from loadtest.reports.load_charts import chart_over_time
 from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.peak import LoadPeak
 from loadtest.verdicts.request_figures import LoadInterval
+from tests.deploy.web.pages import browser
 from tests.loadtest.invented_runs import judge_load, sales
 
 
@@ -22,7 +23,7 @@ def read_table(folder, rows):
 
 
 @pytest.mark.soak(ci=True)
-def test_page_of_a_table_shows_its_hours_and_has_its_values(tmp_path):
+def test_page_of_a_table_shows_its_hours_and_the_values_under_the_pointer(tmp_path):
     profile = read_table(tmp_path, "9:00,5\n12:00,10\n13:00,5\n14:00,0\n")
     result = judge_load(tmp_path / "run", sales(), profile=profile)
     assert result.peak.time_of_day == "12:00–13:00"
@@ -30,7 +31,13 @@ def test_page_of_a_table_shows_its_hours_and_has_its_values(tmp_path):
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "At the peak (12:00–13:00)" in page
     assert ">10:00</text>" in page
-    assert 'data-points="0.5=20 ms|1.5=20 ms|' in page
+    with browser() as chromium:
+        tab = chromium.new_page()
+        tab.goto((tmp_path / "report.html").as_uri())
+        tab.locator("figure.course > svg").first.hover(position={"x": 1, "y": 20})
+        readout = tab.locator(".readout:visible").inner_text()
+    assert "09:15:00" in readout
+    assert "served: 10" in readout
 
 
 def test_table_of_elapsed_times_has_no_clock(tmp_path):
