@@ -304,7 +304,7 @@ def shared_limit_options(command: _Command) -> _Command:
             multiple=True,
             callback=lambda context, parameter, texts: _parse_limits(texts),
             help="A limit on one service or type of request, such as refund.max_p99_ms=300. "
-            "NAME is one of the limits above on latency or errors. Repeat it for more.",
+            "NAME is one of the limits above on latency, errors or declines. Repeat it for more.",
         ),
     )
     for option in reversed(options):
@@ -316,6 +316,11 @@ threshold_options: Final = option_group(
     "limits",
     LoadThresholds,
     shared_limit_options,
+    click.option(
+        "--max-backlog-ms",
+        type=Duration("ms"),
+        help="Threshold for the time until a backlog of late payments has cleared.",
+    ),
     click.option("--min-rate", type=Number(min=0), help="Requests/s that a ramp must sustain."),
     click.option(
         "--max-regression-percent",

@@ -11,13 +11,16 @@ import msgspec
 
 from coordinator.runtime.garbage import tune_garbage_collector
 from deploy.downtime import OUTAGE_MS
+from deploy.operations.outages import OutageAccount
 from loadtest.checkers import Finding, Verdict, combine_verdicts, run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.evidence import bundle, events
+from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import Listing
+from loadtest.evidence.cluster_events import read_account
 from loadtest.evidence.cluster_health import ClusterHealth, read_cluster_health
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.errors import ErrorCount, count_errors
@@ -25,6 +28,7 @@ from loadtest.evidence.events import Stopped
 from loadtest.evidence.losses import Loss, explain_run
 from loadtest.evidence.metrics import Figures, NothingMeasured, tally
 from loadtest.evidence.notes import list_scenario_notes
+from loadtest.evidence.pauses import measure_pause_ms, warn_of_pause
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import RunTarget
 from loadtest.evidence.usage import Limit, Usage, describe_blocking_scenario, summarise_usage
@@ -32,12 +36,14 @@ from loadtest.gate import delays, old_formats, ramp, unfinished
 from loadtest.gate.advice import advise_workers
 from loadtest.gate.baseline import Workload
 from loadtest.gate.criteria import Criteria as Criteria
-from loadtest.gate.criteria import measure_traffic, with_impact
+from loadtest.gate.criteria import measure_traffic, with_backlog, with_impact
 from loadtest.gate.sampling_error import Ranges, estimate_ranges
 from loadtest.gate.steps import Step, estimate_steps
 from loadtest.gate.unfinished import CRITERIA as CRITERIA
+from loadtest.load.peak_period import create_peak_meter
 from loadtest.load.replay.compiler import Totals
 from loadtest.load.replay.row_index import break_down_run
+from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, display, error_percent
 from loadtest.runs.countdown import counting_down
 from loadtest.runs.seal import (
@@ -53,6 +59,7 @@ from loadtest.verdicts.claims import Claim, Scope, list_claims
 from loadtest.verdicts.decide import rule
 from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.peak import LoadPeak
 from loadtest.verdicts.request_figures import (
     ByType,
     LoadInterval,
@@ -78,7 +85,8 @@ class LoadResult:
     `unfinished` is what ended the run early, unless it was `interrupted`. `listing` is set for a
     user's own system, and `cluster` for a Kessai cluster from format 7 on. `warnings` are about
     the way in which the user's code was run, and decide nothing. Evidence before format 10 lacks
-    `total`, `by_type` and `over_time`.
+    `total`, `by_type` and `over_time`. `peak` is set from format 11 on, if the rate varied, and
+    `backlog` if a payment completed outside a ramp.
     """
 
     ruling: Ruling
@@ -112,6 +120,11 @@ class LoadResult:
     total: RequestFigures | None = None
     by_type: ByType = field(default_factory=dict)
     over_time: tuple[LoadInterval, ...] = ()
+    paused_ms: float = 0.0
+    """The part of the downtime in which the generator stood still, if that is most of it."""
+    outage_account: OutageAccount | None = None
+    peak: LoadPeak | None = None
+    backlog: Backlog | None = None
 
     @property
     def sustained_step(self) -> ramp.RampStep | None:
@@ -163,9 +176,10 @@ def evaluate(
                 history = history_file.read(sorted(folder.glob("history-*.ndjson")))
             history = history or history_file.scan(folder)
             result = _evaluate_history(folder, history, criteria, rules, bool(save_plots), begin)
+            result = _with_pause(result, history)
             begin(Step.LATENCY)
             if rules.has_request_figures:
-                result = with_request_figures(result, history, rules)
+                result = with_request_figures(result, history, rules, criteria.profile)
             breakdown = break_down_run(folder, history, result.figures.began_ms)
             if save_plots:
                 save_plots(folder, history, result.figures)
@@ -194,6 +208,7 @@ def _evaluate_history(
     usage = summarise_usage(history, figures.began_ms, figures.stopped_ms)
     target = bundle.read_target(folder)
     measured = measure_traffic(history, figures, criteria, rules)
+    measured = with_backlog(measured, history, criteria, rules)
     if rules.judges_customers:
         measured = with_impact(measured, history, criteria, target.system, rules)
     if rules.is_unified:
@@ -235,10 +250,12 @@ def _evaluate_history(
         unfinished=criteria.unfinished,
         listing=target.listing,
         impact=measured.impact,
+        backlog=measured.backlog,
         losses=checked.losses,
         examples=checked.examples,
         errors=count_errors(history, figures.began_ms),
         cluster=cluster,
+        outage_account=read_account(folder, history, figures, cluster),
         reason=_explain(checks, checked.findings, limit, usage) if is_inconclusive else "",
         limited_by=limit,
         advice=advise_workers(history, usage, limit, criteria.profile.rate),
@@ -248,6 +265,12 @@ def _evaluate_history(
         latency_ranges=measured.ranges or {},
     )
     return with_claims(result, target, history)
+
+
+def _with_pause(result: LoadResult, history: History) -> LoadResult:
+    paused_ms = measure_pause_ms(history, result.figures)
+    warnings = (*warn_of_pause(paused_ms, result.figures), *result.warnings)
+    return replace(result, paused_ms=paused_ms, warnings=warnings)
 
 
 def _warn_of_blocking(usage: Usage | None) -> tuple[str, ...]:
@@ -265,14 +288,20 @@ def _allow_for_early_end(checks: list[MeasuredCheck], criteria: Criteria) -> lis
     return checks
 
 
-def with_request_figures(result: LoadResult, history: History, rules: Rules) -> LoadResult:
-    """Add the figures of all requests, of each type and of each interval."""
-    by_type = measure_by_type(history, result.figures, rules)
+def with_request_figures(
+    result: LoadResult, history: History, rules: Rules, profile: Profile
+) -> LoadResult:
+    """Add the figures of all requests, of each type, of each interval and of the peak."""
+    figures = result.figures
+    by_type = measure_by_type(history, figures, rules)
+    meter = create_peak_meter(history, figures, profile) if rules.has_peak_and_declines else None
+    over_time = measure_over_time(history, figures, rules, meter)
     return replace(
         result,
-        total=add_up(by_type, result.figures, rules),
+        total=add_up(by_type, figures, rules),
         by_type=by_type,
-        over_time=measure_over_time(history, result.figures, rules),
+        over_time=over_time,
+        peak=meter.read(rules) if meter else None,
     )
 
 
@@ -411,7 +440,7 @@ def _list_facts(result: LoadResult, rules: Rules) -> dict[str, object]:
     values = asdict(replace(result, latency_breakdown=None))
     values |= {"impact": result.impact, "losses": result.losses}  # without their newer fields
     values["steps"] = result.steps  # as objects, whose checks are equal whatever their wording
-    for name in ("reason", "advice", "warnings", "claims", "examples"):
+    for name in ("reason", "advice", "warnings", "paused_ms", "claims", "examples"):
         del values[name]
     for name in ("figures", "findings", "checks", "measured_checks", "by_type", "over_time"):
         del values[name]

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from deploy.bilingual import BilingualText, same
+from deploy.operations.outage_text import tell
 from deploy.state import COMMAND
 from loadtest.client import history_file
 from loadtest.evidence import bundle
@@ -28,6 +29,7 @@ from loadtest.gate.result import (
 from loadtest.gate.steps import Step, estimate_steps
 from loadtest.gate.unfinished import is_unsealed, lacks_only_verdict, read_unsealed
 from loadtest.load.replay.row_index import break_down_run
+from loadtest.load.table_clock import TableClock
 from loadtest.reports import page
 from loadtest.reports.drift import Drift
 from loadtest.reports.figure_rows import list_load_rows
@@ -35,7 +37,14 @@ from loadtest.reports.latency_plot import LatencyPlot
 from loadtest.reports.leader_changes import LeaderChange
 from loadtest.reports.load_charts import RunCharts, chart_over_time, chart_ramp, on_shared_scales
 from loadtest.reports.load_plots import LOAD_PLOTS, LoadPlots, draw_plots
-from loadtest.reports.load_text import conclude_load_test, describe_slowest, inconclusive_reason
+from loadtest.reports.load_text import (
+    conclude_load_test,
+    describe_health,
+    describe_slowest,
+    inconclusive_reason,
+)
+from loadtest.reports.model import Timeline
+from loadtest.reports.outage_lanes import to_timeline
 from loadtest.reports.request_tables import baseline_table, step_table
 from loadtest.reports.tiles import list_load_tiles
 from loadtest.reports.usage_plot import UsagePlot
@@ -104,7 +113,8 @@ def _build(folder: Path, say: Callable[[str], None]) -> LoadTestReport:
             result = with_claims(result, target, history)
             begin(Step.LATENCY)
             if result.total is None:
-                result = with_request_figures(result, history, rules_of(manifest.format))
+                rules = rules_of(manifest.format)
+                result = with_request_figures(result, history, rules, criteria.profile)
             breakdown = break_down_run(folder, history, result.figures.began_ms)
     return LoadTestReport(
         folder=folder.name,
@@ -144,6 +154,11 @@ def write(report: LoadTestReport, out: Path) -> None:
     template = page.environment().get_template("load_test.html")
     html = template.render(
         report=report,
+        is_altered=bool(report.altered),
+        title="live_title" if report.criteria.is_live_demo else "load_report",
+        health=describe_health(result) if result.cluster else None,
+        story=tell(result.outage_account),
+        lanes=_lay_out_lanes(result),
         conclusion=conclude_load_test(replace(result, advice="")),  # the page has that below
         slowest=describe_slowest(result),
         tiles=list_load_tiles(result),
@@ -159,6 +174,11 @@ def write(report: LoadTestReport, out: Path) -> None:
     )
     content = {"format": page.FORMAT, "kind": "kessai load test report", "report": report}
     page.write_files(out, html, msgspec.json.format(msgspec.json.encode(content), indent=2))
+
+
+def _lay_out_lanes(result: LoadResult) -> Timeline | None:
+    length_s = (result.figures.stopped_ms - result.figures.began_ms) / 1000
+    return to_timeline(result.outage_account, length_s) if result.outage_account else None
 
 
 def _describe_step_limits(report: LoadTestReport) -> BilingualText:
@@ -189,8 +209,11 @@ def label_leader_changes(report: LoadTestReport) -> list[tuple[float, BilingualT
 def _chart_over_time(report: LoadTestReport) -> list[RunCharts]:
     result, profile, baseline = report.result, report.criteria.profile, report.criteria.baseline
     marks = label_leader_changes(report)
-    current = chart_over_time(result.over_time, profile if result.figures.unsent else None, marks)
+    clock = TableClock.of(profile)
+    planned = profile if result.figures.unsent else None
+    current = chart_over_time(result.over_time, planned, marks, peak=result.peak, clock=clock)
     if not (baseline and current):
         return on_shared_scales(current)
-    earlier = chart_over_time(baseline.over_time, profile if baseline.figures.unsent else None)
+    planned = profile if baseline.figures.unsent else None
+    earlier = chart_over_time(baseline.over_time, planned, peak=baseline.peak, clock=clock)
     return on_shared_scales(earlier, current)

@@ -9,7 +9,14 @@ from deploy.bilingual import BilingualText, same
 from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
-from loadtest.reports.conclusion import conclude, describe_error, describe_harms, describe_service
+from loadtest.reports.conclusion import (
+    conclude,
+    describe_backlog,
+    describe_error,
+    describe_harms,
+    describe_service,
+)
+from loadtest.reports.peak_text import describe_peak
 from loadtest.reports.request_tables import format_rate, label_type
 from loadtest.reports.verdict_text import list_stories
 from loadtest.reports.words import filled, join_words, paragraph, word
@@ -29,7 +36,7 @@ _NAMED_REFUSALS: Final = 3
 
 def conclude_load_test(result: LoadResult) -> BilingualText:
     """Return what follows the ruling: why a run did not pass, and its rate and latency."""
-    remarks = [result.cluster.wording] if result.cluster and result.degradation else []
+    remarks = [describe_health(result)] if result.cluster and result.degradation else []
     if result.advice:
         remarks.append(same(result.advice))
     remark = join_words(remarks, "; ") if remarks else None
@@ -37,6 +44,8 @@ def conclude_load_test(result: LoadResult) -> BilingualText:
     if result.was_disturbed and not result.figures.downtime_ongoing:
         downtime_s = result.figures.longest_gap_ms / 1000
         rate = paragraph([rate, filled("load_longest_downtime", downtime_s)])
+    if not (result.interrupted or result.unfinished):  # their last requests were cut off
+        rate = paragraph([rate, *describe_backlog(result.backlog, result.figures)])
     if result.ruling is Ruling.PASS:
         return paragraph([rate, conclude([_describe_charges(result), remark], ())])
     if result.ruling is Ruling.INCONCLUSIVE:
@@ -45,6 +54,19 @@ def conclude_load_test(result: LoadResult) -> BilingualText:
         )
     facts = [describe_harms(result.findings, result.losses), _describe_miss(result), remark]
     return paragraph([conclude(facts, result.errors), rate])
+
+
+def describe_health(result: LoadResult) -> BilingualText:
+    """Say in a clause how the cluster fared: by its outages or, without any, by its alarms."""
+    assert result.cluster
+    outages = result.outage_account.outages if result.outage_account else ()
+    if not outages:
+        return result.cluster.wording
+    count = filled("outage_count" if len(outages) > 1 else "outage_once", len(outages))
+    after = result.cluster.after
+    if after is None or after.unknown:
+        return count
+    return filled("outage_not_recovered" if after.faults else "outage_recovered", count)
 
 
 def inconclusive_reason(result: LoadResult) -> str:
@@ -96,6 +118,8 @@ def _describe_rate(result: LoadResult) -> BilingualText:
         return same("")
     rates = map(format_rate, (total.served_per_s, total.offered_per_s))
     latencies = (format_value(metric, total.read(metric)) for metric in (Metric.P50, Metric.P99))
+    if result.peak:
+        return paragraph([describe_peak(result.peak), filled("load_mean", *rates, *latencies)])
     return filled("load_served", *rates, *latencies)
 
 

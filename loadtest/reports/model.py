@@ -9,9 +9,11 @@ import enum
 from dataclasses import dataclass, field
 
 from deploy.bilingual import BilingualText
+from deploy.operations.outages import OutageAccount
 from deploy.topology import Topology
 from loadtest.checkers import Finding
 from loadtest.drills.verdict.result import Row
+from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import Manifest
 from loadtest.evidence.charges import Listing, SystemFile
@@ -89,7 +91,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class LeaderTerm:
-    """The interval in which one node served as leader of one epoch."""
+    """The interval in which one node served as leader of one epoch, which is 0 if unknown."""
 
     from_s: float
     until_s: float | None
@@ -227,6 +229,7 @@ class DrillReport:
     wrong_examples: tuple[WrongExample, ...] = ()
     operations: tuple[OperationResult, ...] = ()
     warnings: tuple[str, ...] = ()
+    paused_ms: float = 0.0
     claims: tuple[Claim, ...] = ()
     errors: tuple[ErrorCount, ...] = ()
     examples: tuple[Example, ...] = ()
@@ -235,6 +238,8 @@ class DrillReport:
     measured_checks: tuple[MeasuredCheck, ...] = ()
     by_type: ByType = field(default_factory=dict)
     capacities: tuple[CapacityMeasured, ...] = ()
+    backlog: Backlog | None = None
+    outage_account: OutageAccount | None = None
 
 
 @dataclass(frozen=True, slots=True)

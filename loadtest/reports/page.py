@@ -13,10 +13,12 @@ import msgspec
 from markupsafe import Markup, escape
 
 from deploy.bilingual import BilingualText, same
+from deploy.operations.outage_text import DRILL, tell
 from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
 from loadtest.evidence.errors import format_utc
 from loadtest.evidence.losses import WRONG_PAYMENTS
+from loadtest.evidence.pauses import describe_pause
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import charts, compare, cutover, latency_text
 from loadtest.reports.capacity_text import capacity_table, chart_capacity
@@ -53,6 +55,8 @@ def html(comparison: Comparison) -> str:
         .render(
             comparison=comparison,
             reports=comparison.reports,
+            is_altered=any(each.altered for each in comparison.reports)
+            or any(each.altered for each in comparison.listings),
             passed=counts[Ruling.PASS],
             judged=counts.total(),
             worst=worst(judged),
@@ -145,13 +149,20 @@ def environment(*folders: Path) -> jinja2.Environment:
         timelines_of=cutover.list_timelines,
         affected=describe_affected,
         lessons=LESSONS,
+        describe_pause=describe_pause,
         describe_loss=describe_loss,
         point_to_causes=point_to_causes,
         csv_name=WRONG_PAYMENTS,
         same=same,
         asked=_checker_description,
         style=Markup("".join(path.read_text(encoding="utf-8") for path in _STYLES)),
-        script=Markup((_TEMPLATES / "switches.js").read_text(encoding="utf-8")),
+        script=Markup(
+            "".join(
+                (_TEMPLATES / name).read_text(encoding="utf-8")
+                for name in ("switches.js", "pointer.js")
+            )
+        ),
+        story_of=lambda report: tell(report.outage_account, actor=DRILL),
         chart_of=charts.Chart,
         label_width=charts.label_width,
         percent_of=percent_of,

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from deploy.bilingual import BilingualText
 from loadtest.checkers import Finding
 from loadtest.client.services import OFFERED
+from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.losses import Loss
+from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.compare import count, seconds
 from loadtest.reports.model import DrillReport
@@ -16,6 +18,8 @@ from loadtest.reports.words import as_heading, filled, word
 from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.metrics import PERCENTILES, Metric
+from loadtest.verdicts.peak import LoadPeak
+from loadtest.verdicts.request_figures import sum_rates
 from loadtest.verdicts.text import BASELINE, format_limit, format_value
 
 if TYPE_CHECKING:
@@ -42,6 +46,8 @@ def list_tiles(report: DrillReport) -> Iterator[Tile]:
         yield Tile(
             label, seconds(outcome.worst_ms), seconds(limit_ms) if limit_ms else "", is_missed
         )
+    if report.backlog and not report.capacities:
+        yield _backlog_tile(report.backlog, report.measured_checks)
     if outcome.affected is not None:
         yield Tile(word("customers_affected"), count(outcome.affected))
     yield from _harm_tiles(report.findings, report.losses)
@@ -54,6 +60,9 @@ def list_tiles(report: DrillReport) -> Iterator[Tile]:
     is_delaying = report.capacities or (report.situations and not has_faults)
     if outcome.p99_ms is not None and not is_delaying:
         yield _metric_tile(Metric.P99, outcome.p99_ms or None, report.measured_checks)
+    if report.figures and report.by_type and not is_delaying:
+        _, served_per_s = sum_rates(report.by_type, report.figures)
+        yield Tile(word("served_rate"), format_value(Metric.THROUGHPUT, served_per_s))
     if outcome.services is not None:
         is_reduced = is_judged and outcome.services != len(OFFERED)
         yield Tile(word("services"), f"{outcome.services} / {len(OFFERED)}", "", is_reduced)
@@ -71,15 +80,43 @@ def list_load_tiles(result: LoadResult) -> Iterator[Tile]:
                 label = filled("at_that_rate", as_heading(metric.label))
                 yield Tile(label, format_value(metric, value))
     elif total:
-        yield Tile(word("offered_rate"), format_value(Metric.THROUGHPUT, total.offered_per_s))
-        yield Tile(word("served_rate"), format_value(Metric.THROUGHPUT, total.served_per_s))
+        tiles = _rate_tiles(total.offered_per_s, total.served_per_s)
         for metric in (*PERCENTILES, Metric.ERROR_PERCENT):
-            yield _metric_tile(metric, total.read(metric), checks)
+            tiles.append(_metric_tile(metric, total.read(metric), checks))
+        if result.peak:
+            yield from _peak_tiles(result.peak)
+            tiles = [tile._replace(label=filled("in_the_whole_run", tile.label)) for tile in tiles]
+        yield from tiles
         if result.was_disturbed:
             tile = _metric_tile(Metric.DOWNTIME, result.figures.longest_gap_ms, checks)
             is_ongoing = result.figures.downtime_ongoing
             yield tile._replace(value=f"≥ {tile.value}") if is_ongoing else tile
+        if backlog := result.backlog:
+            tile = _backlog_tile(backlog, checks)
+            if tile.limit or result.was_disturbed or backlog.longest_ms > SLOW_MS:
+                yield tile
     yield from _harm_tiles(result.findings, result.losses)
+
+
+def _backlog_tile(backlog: Backlog, checks: Sequence[MeasuredCheck]) -> Tile:
+    tile = _metric_tile(Metric.BACKLOG, backlog.longest_ms, checks)
+    return tile._replace(value=f"≥ {tile.value}") if backlog.cleared_ms is None else tile
+
+
+def _rate_tiles(offered_per_s: float, served_per_s: float) -> list[Tile]:
+    return [
+        Tile(word("offered_rate"), format_value(Metric.THROUGHPUT, offered_per_s)),
+        Tile(word("served_rate"), format_value(Metric.THROUGHPUT, served_per_s)),
+    ]
+
+
+def _peak_tiles(peak: LoadPeak) -> list[Tile]:
+    tiles = [
+        *_rate_tiles(peak.offered_per_s, peak.served_per_s),
+        _metric_tile(Metric.P99, peak.latency.get(Metric.P99), ()),
+        _metric_tile(Metric.ERROR_PERCENT, peak.error_percent, ()),
+    ]
+    return [tile._replace(label=filled("at_the_peak", tile.label)) for tile in tiles]
 
 
 def _metric_tile(metric: Metric, value: float | None, checks: Sequence[MeasuredCheck]) -> Tile:

@@ -5,16 +5,17 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from operator import attrgetter, itemgetter
 from typing import Final, TypeVar
 
-from loadtest.client.history import History
+from loadtest.client.history import History, once_per_history
 from loadtest.evidence.metrics import Figures, quantile_rank
 from loadtest.evidence.requests import RequestRow, sort_by_wait
-from loadtest.verdicts.formats import Rules
+from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.metrics import LATENCIES, PERCENTILES, Metric
+from loadtest.verdicts.peak import PeakMeter
 
 _MAX_INTERVALS: Final = 240
 _Key = TypeVar("_Key", bound=Hashable)
@@ -25,7 +26,8 @@ class RequestFigures:
     """What became of some requests. `latency` is empty if none of them completed.
 
     `errors` were refused or timed out, even if a retry succeeded later. `served_per_s` counts the
-    responses that arrived while the load ran.
+    responses that arrived while the load ran. `declined` is a part of `answered`. Evidence before
+    format 11 has neither.
     """
 
     requests: int
@@ -36,6 +38,8 @@ class RequestFigures:
     offered_per_s: float
     served_per_s: float
     latency: dict[Metric, float]
+    answered: int | None = None
+    declined: int | None = None
 
     def read(self, metric: Metric) -> float | None:
         """Return the value of a metric; None if it was not measured."""
@@ -47,6 +51,8 @@ class RequestFigures:
             Metric.REFUSED_PERCENT: 100.0 * self.refused / requests,
             Metric.UNDECIDED_PERCENT: 100.0 * self.undecided / requests,
         }
+        if self.answered:
+            values[Metric.DECLINED_PERCENT] = 100.0 * (self.declined or 0) / self.answered
         return (values | self.latency).get(metric)
 
 
@@ -73,6 +79,8 @@ class _Counts:
     refused: int = 0
     unknown: int = 0
     undecided: int = 0
+    answered: int = 0
+    declined: int = 0
     offered: int = 0
     served: int = 0
     timed: int = 0
@@ -94,7 +102,10 @@ def measure_by_type(
     rows = sort_by_wait(history, figures.began_ms)
     from_ms = figures.began_ms if steady_ms is None else steady_ms
     percentiles = filter(rules.has, PERCENTILES)
-    return measure_groups(rows, from_ms, figures.stopped_ms, percentiles, name_groups)
+    by_type = measure_groups(rows, from_ms, figures.stopped_ms, percentiles, name_groups)
+    if rules.has_peak_and_declines:
+        return by_type
+    return {name: replace(each, answered=None, declined=None) for name, each in by_type.items()}
 
 
 def measure_groups(
@@ -127,6 +138,8 @@ def measure_groups(
             refused=count.refused,
             unknown=count.unknown,
             undecided=count.undecided,
+            answered=count.answered,
+            declined=count.declined,
             offered_per_s=_to_rate(count.offered, stopped_ms - from_ms),
             served_per_s=_to_rate(count.served, stopped_ms - from_ms),
             latency=latency if count.has_completion else {},
@@ -140,6 +153,9 @@ def _count(counts: _Counts, row: RequestRow, from_ms: float, stopped_ms: float) 
         counts.errors += 1
         counts.refused += row.is_refused
         counts.unknown += row.is_unknown
+    if row.is_answered or row.is_declined:
+        counts.answered += 1
+        counts.declined += row.is_declined
     if row.is_undecided:
         counts.undecided += 1
     elif row.is_answered and from_ms <= row.due_ms + row.wait_ms <= stopped_ms:
@@ -156,7 +172,7 @@ def add_up(by_type: ByType, figures: Figures, rules: Rules) -> RequestFigures:
     """Return the total of a load test, with the unsent requests and the latency of its payments."""
     parts = by_type.values()
     latency = {metric: metric.read(figures) or 0.0 for metric in LATENCIES if rules.has(metric)}
-    return RequestFigures(
+    total = RequestFigures(
         requests=figures.slots,
         errors=sum(part.errors for part in parts) + figures.unsent,
         refused=figures.refused,
@@ -166,26 +182,46 @@ def add_up(by_type: ByType, figures: Figures, rules: Rules) -> RequestFigures:
         served_per_s=math.fsum(part.served_per_s for part in parts),
         latency=latency if figures.payments else {},
     )
+    if not rules.has_peak_and_declines:
+        return total
+    return replace(
+        total,
+        answered=sum(part.answered or 0 for part in parts),
+        declined=sum(part.declined or 0 for part in parts),
+    )
 
 
-def measure_over_time(history: History, figures: Figures, rules: Rules) -> tuple[LoadInterval, ...]:
-    """Divide a load into equal intervals of about a second or more, and measure each."""
+def sum_rates(by_type: ByType, figures: Figures) -> tuple[float, float]:
+    """Return the offered and the served requests/s of a drill. Unsent ones were offered too."""
+    unsent_per_s = _to_rate(figures.unsent, figures.stopped_ms - figures.began_ms)
+    parts = by_type.values()
+    offered_per_s = math.fsum(part.offered_per_s for part in parts) + unsent_per_s
+    return offered_per_s, math.fsum(part.served_per_s for part in parts)
+
+
+def measure_over_time(
+    history: History, figures: Figures, rules: Rules, peak: PeakMeter | None = None
+) -> tuple[LoadInterval, ...]:
+    """Divide a load into equal intervals of about a second or more, and measure each.
+
+    The same pass over the requests feeds the meter of the `peak`.
+    """
     began_ms = figures.began_ms
-    length_ms = figures.stopped_ms - began_ms
-    if length_ms <= 0:
+    if figures.stopped_ms <= began_ms:
         return ()
-    count = max(1, min(_MAX_INTERVALS, round(length_ms / 1000)))
-    interval_ms = length_ms / count
+    count, interval_ms = _divide_load(figures)
     rows = sort_by_wait(history, began_ms)
     offered, served, errors = (defaultdict[float, int](int) for _ in range(3))
     for row in filter(attrgetter("is_in_load"), rows):
+        if peak:
+            peak.add(row)
         due_ms = row.due_ms - began_ms
         offered[due_ms // interval_ms] += 1
         if row.is_error:
             errors[due_ms // interval_ms] += 1
         if row.is_answered and not row.is_undecided:
             served[(due_ms + row.wait_ms) // interval_ms] += 1
-    percentiles = measure_intervals(history, began_ms, interval_ms, filter(rules.has, PERCENTILES))
+    percentiles = _measure_latencies(history, began_ms, interval_ms, rules.evidence_format)
     return tuple(
         LoadInterval(
             from_s=round(number * interval_ms / 1000, 3),
@@ -197,6 +233,30 @@ def measure_over_time(history: History, figures: Figures, rules: Rules) -> tuple
         )
         for number in range(count)
     )
+
+
+def list_p99s_over_time(history: History, figures: Figures, rules: Rules) -> list[float]:
+    """Return the p99 latency of each interval of `measure_over_time` that has one."""
+    if figures.stopped_ms <= figures.began_ms:
+        return []
+    count, interval_ms = _divide_load(figures)
+    latencies = _measure_latencies(history, figures.began_ms, interval_ms, rules.evidence_format)
+    return [latencies[number][Metric.P99] for number in range(count) if latencies[number]]
+
+
+def _divide_load(figures: Figures) -> tuple[int, float]:
+    """Return the number of a load's intervals, and their length in milliseconds."""
+    length_ms = figures.stopped_ms - figures.began_ms
+    count = max(1, min(_MAX_INTERVALS, round(length_ms / 1000)))
+    return count, length_ms / count
+
+
+@once_per_history
+def _measure_latencies(
+    history: History, began_ms: float, interval_ms: float, evidence_format: int
+) -> defaultdict[float, dict[Metric, float]]:
+    metrics = filter(rules_of(evidence_format).has, PERCENTILES)
+    return measure_intervals(history, began_ms, interval_ms, metrics)
 
 
 def measure_intervals(

@@ -70,8 +70,8 @@ def test_page_has_the_rates_each_limit_and_each_type(run):
     assert "served 10.0 of the 10.0 requests/s" in text
     assert "(refund) 400 ms <= 300 ms ✗" in text
     assert "20.0 ms <= 50 ms ✓" in text
-    assert "credit refund 5 0 0.5 400 ms" in text
-    assert "total 100 0 10.0 20.0 ms 400 ms" in text
+    assert "credit refund 5 0 0 0.5 400 ms" in text
+    assert "total 100 0 0 10.0 20.0 ms 400 ms" in text
     assert "slowest type of request was credit refund" in text
 
 
@@ -164,12 +164,17 @@ def test_unfinished_run_has_figures_but_no_verdict(run):
     assert "no file has changed" not in page
 
 
-def test_altered_file_is_named(run):
+def test_altered_file_is_named_and_its_page_is_not_green(run):
     judge_load(run, sales())
-    assert "no file has changed" in render(run)
+    intact = render(run)
+    assert "no file has changed" in intact
+    assert "<main>" in intact
+    assert "Not confirmed" not in intact
     write_history(run, sales()[1:])
     page = render(run)
     assert "history-load.ndjson" in page
+    assert '<main class="altered">' in page
+    assert page.index("Not confirmed") < page.index('class="verdict pass"')
     assert "no file has changed" not in page
 
 
