@@ -1,0 +1,242 @@
+"""The laws. Each takes the review's answer to a centre, and asserts what must be true of it.
+
+A law returns whether its premise applied, so that the tests can tell that it was not idle.
+"""
+
+import random
+import re
+import tomllib
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from tests.loadtest.review.laws.centres import ITEMS, LIMITS, OLD, Answer
+
+PRESENT_ITEMS = Counter(server=3, switch=2, site=2, link=1, witness=1)
+CHEAPEST = re.compile("[Nn]o cheaper option|the cheapest")
+
+
+def list_equipment(topology):
+    """Count the items of a topology file, and say whether its standby is identical."""
+    sites = topology["sites"]
+    standby = sites[1]
+    places = {each["place"] for each in (*topology["etcd"], *topology.get("coordinators", ()))}
+    items = Counter(
+        server=sum(len(site["nodes"]) for site in sites),
+        switch=sum(site.get("switches", 2) for site in sites),
+        site=2,
+        link=1,
+        witness=len(places - {site["name"] for site in sites}),
+    )
+    return items, not standby.get("batch_every_ms")
+
+
+def list_statuses(answer, name):
+    """Return a candidate's status in each target that the choice is for."""
+    return {
+        key: str(status)
+        for key, status in answer.decision.candidates[name].targets.items()
+        if not (answer.decision.single_failure_choice and key.endswith("_overlapping"))
+    }
+
+
+def sum_total(answer, name):
+    each = answer.decision.candidates[name]
+    return each.cost.yearly_yen + (each.outage_cost or 0)
+
+
+def has(topology, change):
+    active, standby = topology.sites
+    return {
+        "third_node": len(active.nodes) > 2,
+        "second_switch": active.switches > 1,
+        "synchronous_standby": not standby.batch_every_ms,
+        "automatic_failover": topology.switching.mode == "automatic",
+    }[change]
+
+
+def sum_to_approve_is_the_price_of_the_file_less_the_present_system(answer):
+    centre, decision = answer.centre, answer.decision
+    if not decision.chosen or decision.subject == OLD:
+        return False
+    new, present = centre.prices, centre.prices | centre.present_prices
+    items, is_identical = list_equipment(tomllib.loads(answer.file.decode()))
+    # An extended system keeps its equipment. Only an identical standby needs a better site and
+    # link, and a witness without which it could not take over.
+    kept = PRESENT_ITEMS if decision.subject in decision.partial_renewals else Counter()
+    if is_identical:
+        kept = Counter(server=kept["server"], switch=kept["switch"])
+    price = sum(kept[key] * present[key] + (items[key] - kept[key]) * new[key] for key in ITEMS)
+    extra = price - sum(count * present[key] for key, count in PRESENT_ITEMS.items())
+    wanted = f"sum to approve is ¥{extra:,} a" if extra >= 0 else f"¥{-extra:,} a year less than"
+    assert wanted in answer.paragraphs[1]
+    if kept["witness"] and new["witness"] and not present["witness"]:
+        assert "witness" in answer.paragraphs[1]
+    return True
+
+
+def file_of_the_choice_has_its_figures_and_meets_its_targets(answer):
+    if not answer.decision.chosen:
+        return False
+    column = Answer(replace(answer.centre, own_file=answer.file)).decision.designs["ours"]
+    assert column.targets == answer.choice.targets
+    for key, figure in answer.choice.figures.items():
+        assert column.figures[key].value == pytest.approx(figure.value), key
+        assert column.figures[key].is_unlimited == figure.is_unlimited, key
+    assert column.outage_cost == pytest.approx(answer.choice.outage_cost)
+    return True
+
+
+def relaxing_a_target_never_raises_the_total(answer):
+    targets = answer.centre.targets
+    keys = [key for key in LIMITS if getattr(targets, key) is not None]
+    if not (keys and answer.decision.chosen):
+        return False
+    rng = random.Random(repr(answer.centre))
+    key = rng.choice(keys)
+    looser = LIMITS[key][LIMITS[key].index(getattr(targets, key)) + 1 :]
+    limit = rng.choice([*looser, None] if len(keys) > 1 else looser or [getattr(targets, key)])
+    # A choice for single failures only is no choice for the targets as they were given.
+    overlapping = targets.overlapping_failures and not answer.decision.single_failure_choice
+    relaxed = Answer(answer.centre.with_targets(**{key: limit}, overlapping_failures=overlapping))
+    assert relaxed.decision.chosen
+    before, after = (sum_total(each, each.decision.subject) for each in (answer, relaxed))
+    assert after <= before + 1e-3, f"{key} = {limit}"
+    return True
+
+
+def price_of_what_the_choice_lacks_never_changes_it(answer):
+    centre, decision = answer.centre, answer.decision
+    if not decision.chosen or decision.subject not in (OLD, *decision.partial_renewals):
+        return False
+    items, is_identical = list_equipment(tomllib.loads(answer.file.decode()))
+    unbought = [key for key in ("server", "switch") if items[key] == PRESENT_ITEMS[key]]
+    unbought += [] if is_identical else ["site", "link", "witness"]
+    if not unbought:
+        return False
+    key = random.Random(repr(centre)).choice(unbought)
+    dearer = replace(
+        centre,
+        prices=centre.prices | {key: 3 * centre.prices[key] + 1_000_000},
+        present_prices={key: centre.prices[key]} | centre.present_prices,
+    )
+    assert Answer(dearer).choice.topology == answer.choice.topology, key
+    return True
+
+
+def missing_run_or_lower_bound_misses_no_target(answer):
+    whole = {each.topology: each for each in answer.with_all_runs.decision.candidates.values()}
+    for name, each in answer.decision.candidates.items():
+        for key in [key for key, status in each.targets.items() if status == "missed"]:
+            assert whole[each.topology].targets[key] == "missed", (name, key)
+    return answer is not answer.with_all_runs
+
+
+def peak_never_changes_the_choice(answer):
+    """Every capacity is a lower bound, or holds for a share of a core that a server can exceed."""
+    without = answer.centre.with_targets(peak_per_s=None)
+    if without == answer.centre or not (without.targets.is_set or without.business.has_costs):
+        return False
+    assert answer.decision.chosen == Answer(without).decision.chosen
+    return True
+
+
+def cheapest_has_no_rival_that_could_meet_the_targets(answer):
+    decision = answer.decision
+    if not decision.chosen:
+        return False
+    total, claim = sum_total(answer, decision.subject), CHEAPEST.search(answer.text)
+    for name in decision.candidates:
+        statuses = set(list_statuses(answer, name).values())
+        if sum_total(answer, name) < total - 1e-3 and "missed" not in statuses:
+            assert "not_measured" in statuses, name
+            assert not claim, name
+            assert "may be cheaper" in answer.text, name
+            assert answer.colour != "pass", name
+    if claim:
+        assert answer.with_all_runs.choice.topology == answer.choice.topology
+    return bool(claim)
+
+
+def needed_change_is_in_every_candidate_that_could_meet_the_target(answer):
+    decision = answer.decision
+    needs = [(each.change, key) for each in decision.changes for key in each.needed_for]
+    if not (needs and decision.targets.is_set):
+        return False
+    for change, key in needs:
+        assert decision.designs["renewed-3node"].targets[key] != "missed"
+        for name, each in decision.candidates.items():
+            assert has(each.topology, change) or each.targets[key] == "missed", (change, key, name)
+    assert ("It is needed for" in answer.text) == any(each == "third_node" for each, _ in needs)
+    return True
+
+
+def whether_the_third_node_pays_rests_on_runs(answer):
+    claim = re.search("third node (pays|would pay|does not pay) for itself", answer.text)
+    if not claim:
+        return False
+    gain = answer.decision.third_node.net_gain.value
+    assert (claim[1] != "does not pay") == (gain > 0)
+    whole = answer.with_all_runs
+    is_same_base = all(
+        has(answer.choice.topology, change) == has(whole.choice.topology, change)
+        for change in ("second_switch", "synchronous_standby", "automatic_failover")
+    )
+    if is_same_base:  # one of two silent failures may be missing, which moves their mean a little
+        price = answer.decision.third_node.cost.yearly_yen
+        saved = whole.decision.third_node.net_gain.value + price
+        assert gain + price == pytest.approx(saved, rel=0.03, abs=1)
+    return True
+
+
+def every_reversal_of_a_claim_is_printed(answer):
+    decision, text = answer.decision, answer.text
+
+    def is_reversed(worth):
+        gain = worth and worth.net_gain
+        return bool(gain) and min(gain.low * gain.value, gain.high * gain.value) < 0
+
+    claims = {
+        "which leaves a net": (answer.choice.worth, "the choice above has a net"),
+        "for itself. With": (decision.third_node, "the third node has a net"),
+        "would pay for itself": (decision.third_node, "the third node has a net"),
+    }
+    for change, title in {
+        "third_node": "Third node",
+        "second_switch": "Second switch",
+        "synchronous_standby": "Identical standby",
+        "automatic_failover": "Automatic failover",
+    }.items():
+        claims[f"“{title}” does not pay"] = decision.purchases[change], f"“{title}” has a net gain"
+    printed = [each for claim, each in claims.items() if claim in text]
+    for worth, reversal in printed:
+        assert (reversal in text) == is_reversed(worth), reversal
+    if decision.chosen and not decision.advice.holds:
+        assert "No single assumption" not in text
+        assert any(each.startswith("If ") for each in answer.paragraphs)
+    return any(is_reversed(worth) for worth, _ in printed)
+
+
+def operator_within_the_rto_needs_no_automatic_failover(answer):
+    rto_s = answer.centre.targets.rto_s
+    if answer is not answer.with_all_runs or not rto_s or rto_s < answer.centre.response_s + 60:
+        return False
+    failover = next(each for each in answer.decision.changes if each.change == "automatic_failover")
+    assert "rto" not in failover.needed_for
+    return True
+
+
+LAWS = (
+    sum_to_approve_is_the_price_of_the_file_less_the_present_system,
+    file_of_the_choice_has_its_figures_and_meets_its_targets,
+    relaxing_a_target_never_raises_the_total,
+    price_of_what_the_choice_lacks_never_changes_it,
+    missing_run_or_lower_bound_misses_no_target,
+    peak_never_changes_the_choice,
+    cheapest_has_no_rival_that_could_meet_the_targets,
+    needed_change_is_in_every_candidate_that_could_meet_the_target,
+    whether_the_third_node_pays_rests_on_runs,
+    every_reversal_of_a_claim_is_printed,
+    operator_within_the_rto_needs_no_automatic_failover,
+)
