@@ -102,6 +102,21 @@ class Estimate(msgspec.Struct, frozen=True):
         ]
 
     @property
+    def assumed_pause_s(self) -> float:
+        """The downtime from those kinds of failover whose duration no run has measured."""
+        pauses = ((self.inputs.get(f"{'+'.join(e.causes)}_s"), e) for e in self.contributors)
+        return sum(
+            each.downtime_s
+            for used, each in pauses
+            if used and not (used.measured or used.estimated)
+        )
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether every failover time in the estimate comes from a run."""
+        return not (self.assumed_pause_s or self.silent_unknown)
+
+    @property
     def unavoidable_s(self) -> float:
         """The downtime from software faults and planned stops, which no topology prevents."""
         alone = [(kind,) for kind in _CLUSTER_WIDE]

@@ -15,7 +15,7 @@ from loadtest.availability.estimate import Estimate
 from loadtest.review import modelled, scenarios, third_node, words
 from loadtest.review.candidates import systems_without
 from loadtest.review.change_table import name_items
-from loadtest.review.combinations import AUTOMATIC_FAILOVER, SECOND_SWITCH, STANDBY, THIRD_NODE
+from loadtest.review.combinations import SECOND_SWITCH, STANDBY, THIRD_NODE
 from loadtest.review.comparisons import NEW, Comparison, describe_outcome, quote_titles
 from loadtest.review.completion import list_donors, with_borrowed
 from loadtest.review.decision import Decision, decide
@@ -87,7 +87,7 @@ def summarise_renewal(findings: Findings) -> list[str]:
             if key := decision.largest_influence:
                 compared = [findings.estimates[each.name] for each in (new, old)]
                 assumption = words.describe_assumption(key, compared, findings.estimates.values())
-                yearly.append(_capitalise(text("saving_depends_on", assumption).en))
+                yearly.append(words.capitalise(text("saving_depends_on", assumption)).en)
     return _join(answer, names, price, yearly)
 
 
@@ -135,8 +135,10 @@ def judge_standby(findings: Findings) -> list[str]:
         renewal.compare_failure(scenarios.SITE, "the active site is lost", in_full=True),
     ]
     price = [_state_price(findings.decision.purchases.get(STANDBY))]
-    if AUTOMATIC_FAILOVER in findings.decision.purchases:
-        price.append("Automatic failover also needs a witness in a third location.")
+    if STANDBY in findings.decision.purchases:
+        price.append(
+            "A failover to it, manual or automatic, also needs a witness in a third location."
+        )
     if lagging := systems_without(review).get(STANDBY):
         called = "the same design with a lagging standby"
         price.append(Comparison.of(review, lagging, called).compare_latency())
@@ -190,8 +192,8 @@ def _value_second_copy(findings: Findings, pair: str) -> Iterator[str]:
     """Yield the third node's modelled gain, and what a pair pays for keeping two copies."""
     review = findings.review
     if findings.has_yearly_figures(review.design, pair):
-        for sentence in third_node.explain(findings.decision):
-            yield f"In the yearly model, {sentence.en}"
+        for at, sentence in enumerate(third_node.explain(findings.decision)):
+            yield words.capitalise(sentence).en if at else f"In the yearly model, {sentence.en}"
         ours, theirs = (findings.estimates[name].single_copy_s for name in (review.design, pair))
         yield (
             f"The pair runs on a single disk for {format_time(theirs)} a year, "
@@ -222,6 +224,8 @@ def list_untolerated(findings: Findings) -> list[str]:
             continue
         item = f"- **{SCENARIOS[key].title.en}**{renewal.label(key, new)}. "
         item += f"The new design {describe_outcome(outcome)}."
+        if renewal.other and (old := renewal.other.failures.get(key)) and old.tolerated:
+            item += " The old design tolerates this failure."
         if outcome.waiting:
             waiting = describe_outcome(outcome.waiting, in_full=True)
             item += f" If the operator waits instead, it {waiting}."
@@ -282,10 +286,6 @@ def _state_price(worth: CostBenefit | None, subject: str = "The price") -> str:
     """Name the equipment that a change adds; "" if it adds none."""
     items = name_items(worth.cost) if worth else []
     return f"{subject} in added equipment is {words.listed(items).en}." if items else ""
-
-
-def _capitalise(sentence: str) -> str:
-    return sentence[0].upper() + sentence[1:]
 
 
 def _join(*paragraphs: Sequence[str]) -> list[str]:

@@ -122,10 +122,7 @@ def _strip(design: Design, changes: Mapping[str, str]) -> Design:
     """Return the design without its changes, which stands in for a missing present system."""
     usual = Design(find(OLD_SYSTEM), design.assumptions)
     kept = {REPLACEMENT, *CHANGES} - set(list_missing(usual.topology, changes))
-    bare = build(usual, design, kept)
-    if AUTOMATIC_FAILOVER in changes and design.assumptions.prices.witness:  # which pays for it
-        return Design(bare.topology, bare.assumptions.with_tables({"prices": {"witness": 0}}))
-    return bare
+    return build(usual, design, kept)
 
 
 def systems_without(review: Review) -> dict[str, str]:

@@ -28,6 +28,11 @@ def format_figure(system: System, unit: str = "per_s") -> BilingualText:
     return text("at_least", rate) if system.capacity_limits else rate
 
 
+def format_size(system: System, cores: float) -> BilingualText:
+    """Format the cores that each server needs. A lower bound on the capacity gives an upper one."""
+    return text("cores_at_most" if system.capacity_limits else "cores_about", cores)
+
+
 def list_bounds(systems: Iterable[System]) -> Iterator[BilingualText]:
     """Yield a sentence for each limit that left some of these systems with only a lower bound."""
     names_by_limit: dict[BilingualText, list[str]] = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 from deploy.bilingual import BilingualText, same
@@ -21,6 +22,7 @@ from loadtest.review.yearly_cells import (
     abbreviate_money,
     count_cell,
     duration_cell,
+    format_gain,
     format_time,
     money_cell,
     price_cell,
@@ -98,14 +100,25 @@ def _explain(decision: Decision) -> BilingualText:
     if left_out and decision.chosen:
         sentences.append(text("not_recommended", joined(text(f"change_{e}") for e in left_out)))
     for each in changes:
-        if not each.worth.net_gain or each.worth.net_gain.value >= 0:
-            continue
-        name = text(f"change_{each.change}")
-        if each.needed_for and decision.targets.is_set:
-            sentences.append(text("unprofitable", name, _needed_for(each)))
-        elif each.change in decision.bought:
-            sentences.append(text("unprofitable_alone", name))
+        sentences += _justify(decision, each)
     return words.paragraph(sentences)
+
+
+def _justify(decision: Decision, change: Change) -> Iterator[BilingualText]:
+    """Yield why a change that does not pay is wanted, and an assumption under which it would."""
+    worth, name = change.worth, text(f"change_{change.change}")
+    if not (worth.is_measured and worth.net_gain and worth.net_gain.value < 0):
+        return
+    if change.needed_for and decision.targets.is_set:
+        yield text("unprofitable", name, _needed_for(change))
+    elif change.change in decision.bought and not decision.list_rivals():
+        yield text("unprofitable_alone", name)
+    else:
+        return
+    if worth.reversal:
+        case, gain = worth.reversal
+        shown = format_gain(gain, decision.business.currency)
+        yield words.capitalise(text("reverses", words.suppose(case), text("quoted", name), shown))
 
 
 def _worth_cells(worth: CostBenefit, decision: Decision, mark: str) -> list[Cell]:

@@ -57,7 +57,7 @@ class Change:
     """A change's `cost` and `worth` as a purchase, and savings against the design `without` it.
 
     `needed_for` lists the targets that no candidate meets without it. They are `undetermined`
-    instead if that is unknown for the candidate with all the other changes. The design misses the
+    instead if that is unknown for any such candidate, or for the design. The design misses the
     `unattainable` ones even with it. `break_even` is that of the system without it.
     """
 
@@ -102,19 +102,24 @@ def assess_changes(
     unattainable = tuple(key for key, each in design.items() if each.status is TargetStatus.MISSED)
     names = systems_without(review)
     manual = names.get(AUTOMATIC_FAILOVER, review.design)
-    fullest_first = sorted(candidates, key=lambda each: -len(each.changes))
-    judged = [(e.changes, judge(review, e.system, e.estimate, targets)) for e in fullest_first]
+    judged = [(e.changes, judge(review, e.system, e.estimate, targets)) for e in candidates]
     for change, name in names.items():
         before = estimates[name]
         # A lagging standby also rules out automatic failover, whose savings are not the standby's.
         after = estimates[manual if change == STANDBY else review.design]
         # If the present system has the change, only the design's variant shows what it is for.
         lacking = [each for has, each in judged if change not in has] or [judge_variant(name)]
-        statuses = [
-            (key, figure.status)
-            for key, figure in lacking[0].items()
+        unmet = [
+            key
+            for key in design
             if key not in unattainable and not any(each[key].is_acceptable for each in lacking)
         ]
+        needed_for = tuple(
+            key
+            for key in unmet
+            if design[key].is_acceptable
+            if all(each[key].status is TargetStatus.MISSED for each in lacking)
+        )
         yield Change(
             change=change,
             without=name,
@@ -122,8 +127,8 @@ def assess_changes(
             saved_downtime_s=before.downtime_s - after.downtime_s,
             saved_payments=before.lost_payments - after.lost_payments,
             worth=worths[change],
-            needed_for=tuple(key for key, each in statuses if each is TargetStatus.MISSED),
-            undetermined=tuple(key for key, each in statuses if each is TargetStatus.NOT_MEASURED),
+            needed_for=needed_for,
+            undetermined=tuple(key for key in unmet if key not in needed_for),
             unattainable=unattainable,
             break_even=_break_even(review.systems[name].topology, before, _INPUTS[change], percent),
         )

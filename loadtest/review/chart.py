@@ -17,10 +17,11 @@ def bars(review: Review) -> dict[str, dict[str, float | None]]:
     """
     systems = [review.systems[name] for name in (review.design, review.columns[0])]
     outcomes = [each for system in systems for each in system.failures.values()]
-    longest_ms = max([1.0, *(e.downtime_ms.median for e in outcomes if not is_open_ended(e))])
+    ended = (each for each in outcomes if not is_open_ended(each))
+    longest_ms = max([1.0, *(each.before_repair_ms.median for each in ended)])
     return {
         system.name: {
-            name: None if is_open_ended(each) else each.downtime_ms.median / longest_ms
+            name: None if is_open_ended(each) else each.before_repair_ms.median / longest_ms
             for name, each in system.failures.items()
         }
         for system in systems

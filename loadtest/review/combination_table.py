@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from loadtest.review import words
 from loadtest.review.cells import Cell, Row, Table, modelled_cell
-from loadtest.review.decision import Assessment, Decision
+from loadtest.review.decision import Decision
 from loadtest.review.targets import TargetStatus, worst
 from loadtest.review.words import joined, text
 from loadtest.review.yearly_cells import duration_cell, format_modelled_money, price_cell
@@ -17,7 +17,7 @@ def combinations(decision: Decision) -> list[Table]:
             joined(text(f"change_{change}") for change in bought)
             if bought
             else text("row_present"),
-            _cells(decision.candidates[name], decision),
+            _cells(name, decision),
             text("the_choice") if decision.chosen and name == decision.subject else None,
         )
         for name, bought in decision.combinations.items()
@@ -40,9 +40,9 @@ def combinations(decision: Decision) -> list[Table]:
     return [table.select(*(at for at, shown in enumerate(is_shown.values()) if shown))]
 
 
-def _cells(assessment: Assessment, decision: Decision) -> list[Cell]:
+def _cells(name: str, decision: Decision) -> list[Cell]:
     """Build one combination's cells, including those that the table may leave out."""
-    currency = decision.business.currency
+    assessment, currency = decision.candidates[name], decision.business.currency
     gain = modelled_cell("–")
     if assessment.worth and assessment.worth.net_gain:
         gain = Cell(
@@ -53,17 +53,13 @@ def _cells(assessment: Assessment, decision: Decision) -> list[Cell]:
         price_cell(assessment.cost, currency, "method", text("no_price")),
         Cell(format_modelled_money(assessment.outage_cost or 0, currency), "availability"),
         gain,
-        _status_cell(assessment, decision),
+        _status_cell(name, decision),
     ]
 
 
-def _status_cell(assessment: Assessment, decision: Decision) -> Cell:
+def _status_cell(name: str, decision: Decision) -> Cell:
     """Say that every target of the choice is met, or name those with the worst status."""
-    targets = {
-        key: status
-        for key, status in assessment.targets.items()
-        if not (decision.single_failure_choice and key.endswith("_overlapping"))
-    }
+    targets = {key: e.status for key, e in decision.list_deciding(name).items() if e.status}
     status = worst(targets.values())
     shown = text(f"status_{status}")
     if status is not TargetStatus.MET:

@@ -19,7 +19,7 @@ from deploy.topology.rules import broken
 from loadtest.availability.rules import fails_over_by_itself
 from loadtest.client.services import OFFERED
 from loadtest.review.borrowing import agree
-from loadtest.review.scenarios import STEADY, UNPLANNED_SINGLE_FAILURES, Scenario
+from loadtest.review.scenarios import CAPACITY, STEADY, UNPLANNED_SINGLE_FAILURES, Scenario
 
 THIRD_NODE: Final = "third_node"
 SECOND_SWITCH: Final = "second_switch"
@@ -110,6 +110,9 @@ def mix(old: Topology, new: Topology, from_new: Collection[str]) -> Topology:
         for index, site in enumerate(_list_sites(base))
     )
     topology = replace(base, sites=sites, copies_min=copies_min, postgres=rest.postgres)
+    if STANDBY in from_new:  # operators can afford to fail over to it for a network failure too
+        policy = replace(base.operators, network_failures=new.operators.network_failures)
+        topology = replace(topology, operators=policy)
     if base is new and AUTOMATIC_FAILOVER not in from_new:
         topology = with_manual_failover(topology)  # a first standby does not include it
     return topology
@@ -122,21 +125,31 @@ def for_drills(topology: Topology) -> Topology:
 
 @lru_cache(maxsize=32)
 def plan_runs(
-    present: Coverage, design: Topology, changes: tuple[str, ...], others: tuple[Coverage, ...]
+    present: Coverage,
+    design: Topology,
+    changes: tuple[str, ...],
+    others: tuple[Coverage, ...],
+    *,
+    is_earlier: bool = False,
 ) -> tuple[Coverage, ...]:
-    """Return the fewest further runs that give every combination each single failure.
+    """Return the fewest further runs that give every combination each single failure and load test.
 
     Combinations that agree in a scenario share one run of it. They need none if they agree with
-    the `present` system, or with one of the `others` that runs it.
+    the `present` system, or with one of the `others` that runs it. If the plan `is_earlier`, these
+    are the runs that format 8 planned: no capacity, and new operators only with automatic failover.
     """
     planned: list[Coverage] = []
+    load_tests = (STEADY,) if is_earlier else (STEADY, CAPACITY)
     for bought in list_combinations(list_missing(present.topology, changes)):
-        topology = for_drills(mix(present.topology, design, bought))
+        new = design
+        if is_earlier and AUTOMATIC_FAILOVER not in bought and present.topology.sites[1:]:
+            new = replace(design, operators=present.topology.operators)
+        topology = for_drills(mix(present.topology, new, bought))
         if not bought or any(broken(topology)):
             continue
         needed = tuple(
             scenario
-            for scenario in (STEADY, *UNPLANNED_SINGLE_FAILURES)
+            for scenario in (*load_tests, *UNPLANNED_SINGLE_FAILURES)
             if not scenario.unsupported(topology)
             if not _is_covered(scenario, topology, (present, *others, *planned))
         )

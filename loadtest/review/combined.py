@@ -20,7 +20,7 @@ from loadtest.availability.round_trip import added_downtime_ms, added_latency_ms
 from loadtest.review.borrowing import borrow, list_other_settings
 from loadtest.review.observations import Impact, Observation, Run, SteadyState
 from loadtest.review.plan import Plan, ReviewError
-from loadtest.review.scenarios import CAPACITY, STEADY
+from loadtest.review.scenarios import CAPACITY, SLOW_STANDBY, STEADY
 from loadtest.review.summary import Origin, Review, UnusedRuns, summarise
 
 
@@ -51,7 +51,10 @@ def combine(
     # One own run is enough to replace a published figure.
     plan = replace(plan, repeat=1, rtt_ms=published_rtt_ms if rtt_ms is None else rtt_ms)
     lent = [*published_runs, *(run for run in further if run.name not in plan.all_topologies())]
+    planned = plan.further_runs()
     plan, added = _with_estimated_columns(plan, unmeasured, nodes)
+    names = {e.name: now.name for e, now in zip(planned, plan.further_runs(), strict=False)}
+    published_runs = [replace(run, name=names.get(run.name, run.name)) for run in published_runs]
     estimated = [each for name in added for each in _estimate(plan, name, lent)]
     plan = _with_own_columns(plan, own_plan, own_runs)
     topologies = plan.all_topologies()
@@ -64,7 +67,7 @@ def combine(
     origins: dict[str, dict[str, Origin]] = {name: {} for name in topologies}
     for run in _not_replaced(published_runs, tuple(runs)):
         is_as_measured = run.topology == topologies[run.name]
-        runs.append(run if is_as_measured else _at_round_trip(run, topologies[run.name].rtt_ms))
+        runs.append(_at_round_trip(run, topologies[run.name].rtt_ms))
         origin = Origin.PUBLISHED if is_as_measured else Origin.ESTIMATED
         origins[run.name] |= dict.fromkeys(runs[-1].observations, origin)
     measured = tuple(runs)
@@ -80,8 +83,12 @@ def combine(
     # A published capacity holds neither for another round trip, nor beside an own one.
     if plan.rtt_ms != published_rtt_ms or has_own_capacity:
         gaps = [each for each in gaps if each is not CAPACITY]
+    # A column that was complete in format 8 stays so, without the one scenario that it lacked.
+    later = tuple(name for name in own_plan.later_scenarios if name == SLOW_STANDBY.name)
+    gaps = [each for each in gaps if each.name not in later]
     return dataclasses.replace(
         review,
+        later_scenarios=later,
         systems={
             name: dataclasses.replace(system, origins=system.origins | origins[name])
             for name, system in review.systems.items()
@@ -106,10 +113,11 @@ def _with_estimated_columns(
     """Add topologies and sizes of the design to the published plan, and return their names."""
     if not (sources or nodes):
         return plan, []
-    before, columns = plan.all_topologies(), plan.columns()
+    columns = plan.columns()
+    variants = {each.name: each.topology for each in plan.variants()}
     plan = replace(plan, nodes=(*plan.nodes, *nodes)).with_topologies(sources, None)
     for name, topology in plan.columns().items():
-        if before.get(name, topology) != topology:
+        if (columns | variants).get(name, topology) != topology:
             raise ReviewError(f"a published topology is named {name!r} too; rename the file")
     return plan, [name for name in plan.columns() if name not in columns]
 
@@ -175,8 +183,9 @@ def _not_replaced(published: Sequence[Run], own: Sequence[Run]) -> Iterator[Run]
 
 def _at_round_trip(run: Run, rtt_ms: float) -> Run:
     """Estimate a run's results at another round trip, except a capacity. Raises `ReviewError`."""
+    if (measured_rtt_ms := run.topology.rtt_ms) == rtt_ms:
+        return run
     topology = replace(run.topology, rtt_ms=rtt_ms)
-    measured_rtt_ms = run.topology.rtt_ms
     if not can_adjust(topology, measured_rtt_ms):
         raise ReviewError(
             f"a round trip of {rtt_ms:g} ms is too far from the published {measured_rtt_ms:g} ms "

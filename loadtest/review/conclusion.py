@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial, reduce
 from typing import Final
 
-from deploy.bilingual import BilingualText
-from loadtest.availability.assumptions import NETWORK_FAILOVER
+from deploy.bilingual import BilingualText, same
 from loadtest.availability.estimate import Estimate
 from loadtest.evidence.ruling import Ruling
+from loadtest.reports.words import word
 from loadtest.review import capacity, third_node, words
 from loadtest.review.candidates import list_candidates
 from loadtest.review.completion import with_borrowed
@@ -20,7 +20,7 @@ from loadtest.review.scenarios import UNPLANNED_SINGLE_FAILURES
 from loadtest.review.summary import Review
 from loadtest.review.targets import TargetStatus
 from loadtest.review.words import joined, text
-from loadtest.review.yearly_cells import abbreviate_money, format_modelled_money, format_money
+from loadtest.review.yearly_cells import abbreviate_money, format_gain, format_money
 
 _MAX_NAMED_FAILURES: Final = 4
 
@@ -33,13 +33,13 @@ def conclusion(
         _choice(review, decision),
         _price(decision),
         _remaining_risks(review, decision),
-        _capacity_cost(review, decision),
+        _capacity(review, decision),
         third_node.explain(decision),
         _conditions(review, estimates, decision),
     ]
     if gaps := list(_gaps(review, decision)):
         paragraphs.append([text("not_assessed", joined(gaps))])
-    found = ([BilingualText(en[0].upper() + en[1:], ja) for en, ja in each] for each in paragraphs)
+    found = (list(map(words.capitalise, each)) for each in paragraphs)
     return [words.paragraph(sentences) for sentences in found if sentences]
 
 
@@ -47,7 +47,7 @@ def tone(review: Review, decision: Decision) -> Ruling:
     """Return the colour of the conclusion: by the targets if there are any, else by the verdict."""
     design = decision.candidates[decision.subject]
     if design.targets and not review.check_failed:
-        met = Ruling.INCONCLUSIVE if review.missing else Ruling.PASS
+        met = Ruling.INCONCLUSIVE if review.missing or decision.list_rivals() else Ruling.PASS
         rulings = {TargetStatus.MET: met, TargetStatus.MISSED: Ruling.FAIL}
         return rulings.get(design.status, Ruling.INCONCLUSIVE)
     # A pass on distorted measurements must not look like a clean one.
@@ -113,45 +113,57 @@ def _price(decision: Decision) -> Iterator[BilingualText]:
         yield text("price_only", format_money(design.cost.yearly_yen or 0, currency))
         return
     yield text("to_approve" if extra >= 0 else "saves", format_money(abs(extra), currency))
+    yield from _witness(decision)
     if costs := round_costs(decision):
         before, after = costs.outages
         change = abbreviate_money(abs(before - after), currency)
-        gain = _gain(costs.net_gain, abbreviate_money(abs(costs.net_gain), currency))
+        shown = abbreviate_money(abs(costs.net_gain), currency)
+        gain = text("gain" if costs.net_gain >= 0 else "loss", shown)
         yield text("outages_fall" if after <= before else "outages_rise", change, gain)
-        if costs.net_gain < 0 and design.targets:
+        if costs.net_gain < 0 and design.targets and not decision.list_rivals():
             yield text("price_of_targets")
 
 
+def _witness(decision: Decision) -> Iterator[BilingualText]:
+    """Yield whether the sum has a witness, if the present system's prices leave one out."""
+    old, choice = (decision.candidates[each] for each in (decision.old_system, decision.subject))
+    payers = [name for name, each in decision.purchases.items() if "witness" in each.cost.upgrades]
+    if payers and choice.purchases and old.cost.items.get("witness"):
+        yield text("witness_paid" if payers[0] in choice.purchases else "witness_as_today")
+
+
 def _remaining_risks(review: Review, decision: Decision) -> Iterator[BilingualText]:
-    """Yield the single failures that the choice does not tolerate, though the design does."""
+    """Yield the single failures that the choice does not tolerate, though another system does."""
     if not decision.chosen:
         return
     topology = decision.candidates[decision.subject].topology
     ours = with_borrowed(review, decision.subject, topology).failures
-    designs = review.systems[review.design].failures
-    titles = [
-        text("quoted", each.title)
-        for each in UNPLANNED_SINGLE_FAILURES
-        if each.name in ours and not ours[each.name].tolerated
-        if each.name in designs and designs[each.name].tolerated
-    ]
-    if len(titles) > _MAX_NAMED_FAILURES:
-        titles[_MAX_NAMED_FAILURES - 1 :] = [text("others", len(titles) - _MAX_NAMED_FAILURES + 1)]
-    if titles:
-        yield text("still_disrupt", review.design, words.listed(titles))
+    left = [e for e in UNPLANNED_SINGLE_FAILURES if e.name in ours and not ours[e.name].tolerated]
+    for key, other in (("newly_disrupt", decision.old_system), ("still_disrupt", review.design)):
+        theirs = with_borrowed(review, other).failures if other else {}
+        titles = [
+            text("quoted", e.title) for e in left if e.name in theirs and theirs[e.name].tolerated
+        ]
+        if len(titles) > _MAX_NAMED_FAILURES:
+            rest = len(titles) - _MAX_NAMED_FAILURES + 1
+            titles[_MAX_NAMED_FAILURES - 1 :] = [text("others", rest)]
+        if titles:
+            yield text(key, other, words.listed(titles))
 
 
-def _capacity_cost(review: Review, decision: Decision) -> Iterator[BilingualText]:
-    """Yield what the whole renewal costs in capacity, if both systems have one."""
-    if not decision.old_system:
-        return
-    new, old = review.systems[review.design], with_borrowed(review, decision.old_system)
-    if new.capacity and old.capacity:
-        yield capacity.state_cost(review, new, old)
-
-
-def _gain(amount: float, shown: BilingualText) -> BilingualText:
-    return text("gain" if amount >= 0 else "loss", shown)
+def _capacity(review: Review, decision: Decision) -> Iterator[BilingualText]:
+    """Yield the size of the servers for the peak, and what the whole renewal costs in capacity."""
+    subject = decision.candidates[decision.subject]
+    if subject.cores and (peak := decision.targets.peak_per_s):
+        system = with_borrowed(review, decision.subject, subject.topology)
+        called = text("choice_above") if decision.chosen else same(decision.subject)
+        yield text("size_for_peak", peak, called, capacity.format_size(system, subject.cores))
+        if subject.cores > 1 and not system.capacity_limits:
+            yield word("size_over_one_core")
+    if decision.old_system:
+        new, old = review.systems[review.design], with_borrowed(review, decision.old_system)
+        if new.capacity and old.capacity:
+            yield capacity.state_cost(review, new, old)
 
 
 def _conditions(
@@ -165,9 +177,7 @@ def _conditions(
         return words.describe_assumption(key, compared, estimates.values())
 
     def suppose(case: SensitivityCase) -> BilingualText:
-        if case.input == NETWORK_FAILOVER:
-            return text("if_failover" if case.factor else "if_no_failover")
-        return text("if_doubled" if case.factor > 1 else "if_halved", assumption(case.input))
+        return words.suppose(case, assumption(case.input))
 
     found = decision.advice
     changing = None
@@ -179,8 +189,12 @@ def _conditions(
     if decision.chosen and worth and worth.reversal:
         case, gain = worth.reversal
         condition = text("in_that_case") if case == changing else suppose(case)
-        shown = format_modelled_money(abs(gain), decision.business.currency)
-        yield text("reverses", condition, _gain(gain, shown))
+        yield text(
+            "reverses",
+            condition,
+            text("choice_above"),
+            format_gain(gain, decision.business.currency),
+        )
     elif decision.largest_influence and not changing:
         if decision.chosen:
             yield text("holds")
@@ -198,6 +212,9 @@ def _gaps(review: Review, decision: Decision) -> Iterator[BilingualText]:
         keys.append("capacity")
     if design.borrowed or decision.subject in review.estimated_columns:
         yield text("only_borrowed")
+    if rivals := decision.list_rivals():
+        is_published = review.published_rtt_ms is not None
+        yield text("rivals" if is_published else "rivals_to_publish", len(rivals))
     if keys:
         yield words.name_targets(keys)
     if not decision.targets.overlapping_failures and design.targets.keys() & {"rto", "rpo"}:

@@ -29,7 +29,8 @@ class Assessment:
 
     `worth` compares it with the old system, if there is one and this is another design.
     A partial renewal is the old system after its `purchases`. `borrowed` names, by scenario, the
-    other topology whose runs it uses.
+    other topology whose runs it uses. Its yearly figures have no assumed failover time if it
+    `is_measured`. `cores` is the size of each server for the centre's peak.
     """
 
     targets: dict[str, TargetStatus]
@@ -44,11 +45,18 @@ class Assessment:
     purchases: tuple[str, ...]
     topology: Topology
     borrowed: dict[str, str]
+    is_measured: bool
+    cores: float | None
 
     @property
     def status(self) -> TargetStatus:
         """The worst status of any target; `NOT_MEASURED` if none is set."""
         return worst(self.targets.values())
+
+    @property
+    def total(self) -> float:
+        """The yearly cost of its equipment and its outages, as far as they are known."""
+        return (self.cost.yearly_yen or 0) + (self.outage_cost or 0)
 
     def list_targets(self, status: TargetStatus) -> list[str]:
         """List the targets that have a status."""
@@ -111,6 +119,28 @@ class Decision:
         """The purchases of the subject, in their order; none unless it is a chosen combination."""
         bought = self.combinations.get(self.subject, ()) if self.chosen else ()
         return tuple(change for change in self.purchases if change in bought)
+
+    def list_deciding(self, name: str) -> dict[str, Figure]:
+        """Return a candidate's figures for those targets that the advice is for."""
+        return {
+            key: figure
+            for key, figure in self.candidates[name].figures.items()
+            if figure.status and not (self.single_failure_choice and key.endswith("_overlapping"))
+        }
+
+    def list_rivals(self) -> list[str]:
+        """Name the candidates that could beat the choice, if the runs that they lack were made."""
+        choice, rivals = self.candidates[self.subject], []
+        for name, each in self.candidates.items():
+            figures = self.list_deciding(name).values()
+            if name in self.chosen or any(e.status is TargetStatus.MISSED for e in figures):
+                continue
+            is_excluded = not all(figure.is_acceptable for figure in figures)
+            has_less = (each.cost.yearly_yen or 0) < (choice.cost.yearly_yen or 0)
+            is_open = each.outage_cost and not (each.is_measured and choice.is_measured)
+            if is_open or (is_excluded and (has_less or each.total < choice.total)):
+                rivals.append(name)
+        return rivals if self.chosen else []
 
 
 def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions) -> Decision:
@@ -239,4 +269,6 @@ def _assess(
         purchases=bought,
         topology=candidate.system.topology,
         borrowed=list_donors(review, candidate.system),
+        is_measured=own.is_measured,
+        cores=candidate.system.estimate_cores(assumptions.targets.peak_per_s),
     )

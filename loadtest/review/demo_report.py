@@ -59,8 +59,7 @@ def _cells(impact: Impact | None) -> tuple[Cell, Cell, Cell]:
     """Format the `METRICS` of one failure. A downtime that the drill's timing set has no figure."""
     if impact is None:
         return _UNKNOWN, _UNKNOWN, _UNKNOWN
-    parts = impact.downtime_parts
-    downtime = same(seconds(parts.failure_ms if parts else impact.downtime_ms))
+    downtime = same(seconds(impact.before_repair_ms))
     if impact.ended_by in _OPEN_ENDED:
         downtime = word(_OPEN_ENDED[impact.ended_by])
     lost = Cell(same(count(impact.lost)), is_bad=impact.lost > 0)

@@ -42,6 +42,7 @@ from loadtest.review.scenarios import CAPACITY, STEADY, Scenario
 from loadtest.runs.machine_load import MAX_IDLE_SHARE
 from loadtest.verdicts.checks import Status
 from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.server_size import round_up, scale_cores
 from loadtest.verdicts.undelayed import UndelayedRun
 
 MAX_LATENCY_BUSY_SHARE: Final = 0.5
@@ -75,7 +76,8 @@ class Capacity(msgspec.Struct, frozen=True, tag="capacity"):
     """The requests/s that a saturated leader served while every node had `node_cpu` cores.
 
     It is a `lower_bound` unless the leader used its share. `bottleneck` then names the limit, and
-    so does `limited_by` if that limit was the test's.
+    so does `limited_by` if that limit was the test's. The leader used `leader_cores`, and
+    `idle_cores` without any load.
 
     Results of formats 1 to 8 have neither a share nor a `bottleneck`. Their `rate` is the highest
     that a rising load sustained, with all nodes competing for the machine.
@@ -86,6 +88,8 @@ class Capacity(msgspec.Struct, frozen=True, tag="capacity"):
     limited_by: Limit | None = None
     node_cpu: float | None = None
     bottleneck: Bottleneck | None = None
+    leader_cores: float | None = None
+    idle_cores: float | None = None
 
     @classmethod
     def of(cls, measured: CapacityMeasured) -> Capacity:
@@ -93,16 +97,24 @@ class Capacity(msgspec.Struct, frozen=True, tag="capacity"):
         saturation = measured.saturation
         if saturation is None:
             return cls(measured.rate, measured.lower_bound, measured.limited_by)
-        if saturation.is_conclusive:
-            return cls(saturation.rate, node_cpu=saturation.node_cpu)
-        bottleneck = saturation.bottleneck or Bottleneck.UNKNOWN
+        is_bound = not saturation.is_conclusive
+        bottleneck = (saturation.bottleneck or Bottleneck.UNKNOWN) if is_bound else None
         return cls(
             saturation.rate,
-            lower_bound=True,
-            limited_by=bottleneck.limit,
+            lower_bound=is_bound,
+            limited_by=bottleneck.limit if bottleneck else None,
             node_cpu=saturation.node_cpu,
             bottleneck=bottleneck,
+            leader_cores=saturation.leader_cores,
+            idle_cores=saturation.idle_cores,
         )
+
+    def estimate_cores(self, peak_per_s: float) -> float | None:
+        """Return the cores that a server needs for a peak; None for a result without a share."""
+        used_cores = self.leader_cores or self.node_cpu
+        if not used_cores:
+            return None
+        return round_up(scale_cores(used_cores, self.idle_cores or 0.0, peak_per_s / self.rate))
 
 
 class AcquirerImpact(msgspec.Struct, frozen=True):
@@ -148,6 +160,12 @@ class Impact(msgspec.Struct, frozen=True, tag="impact"):
     etcd_leader_hit: bool | None = None
     downtime_parts: DowntimeParts | None = None
     delay_ms: float = 0.0
+
+    @property
+    def before_repair_ms(self) -> float:
+        """The downtime without a pause that the repair caused, if the two were told apart."""
+        parts = self.downtime_parts  # its `failure_ms` also covers a fault that sets the scene
+        return min(self.downtime_ms, parts.failure_ms) if parts else self.downtime_ms
 
     def lengthen(self, added_ms: float) -> Impact:
         """Add a time, which may be negative, to the downtime and the longest wait."""

@@ -63,6 +63,7 @@ class Plan(msgspec.Struct, frozen=True):
     where failover is manual, and `quick` leaves out two scenarios. `later_scenarios` did not exist
     when the review began. It is complete without them, until the user chooses one by name.
     With `combinations`, it also runs what the combinations of the design's changes cannot borrow.
+    A review that began in format 8 keeps the `earlier_combinations` that it planned.
     """
 
     topologies: dict[str, Topology] = {}
@@ -82,6 +83,7 @@ class Plan(msgspec.Struct, frozen=True):
     later_scenarios: tuple[str, ...] = ()
     latency_rate: float = DEFAULT_LATENCY_RATE
     combinations: bool = True
+    earlier_combinations: bool = False
 
     def with_topologies(self, sources: Sequence[str], design: str | None) -> Plan:
         """Return a copy with topologies added from built-in names or files, and `design` chosen.
@@ -173,7 +175,8 @@ class Plan(msgspec.Struct, frozen=True):
         """Return what to run on combinations of the design's changes, so that all can be judged.
 
         They start from the first topology. Other columns cover nothing, so that adding one leaves
-        the plan of these runs as it is.
+        the plan of these runs as it is. If a column has the name of a different combination, as an
+        edited choice does, that combination gets a number.
         """
         present = next(iter(self.topologies))
         if not (self.combinations and self.attribution) or present == self.design:
@@ -185,8 +188,14 @@ class Plan(msgspec.Struct, frozen=True):
         weakened = list(variants(self.design, design))  # whichever scenarios are chosen
         others += [Coverage(each.name, each.topology, each.scenarios) for each in weakened]
         changes = tuple(each.change for each in weakened)
-        found = plan_runs(Coverage(present, columns[present], every), design, changes, (*others,))
-        return tuple(each for each in found if any(map(self._includes_scenario, each.scenarios)))
+        first, is_earlier = Coverage(present, columns[present], every), self.earlier_combinations
+        return tuple(
+            each
+            if columns.get(each.name, each.topology) == each.topology
+            else Coverage(f"{each.name}-0", each.topology, each.scenarios)
+            for each in plan_runs(first, design, changes, (*others,), is_earlier=is_earlier)
+            if any(map(self._includes_scenario, each.scenarios))
+        )
 
     def all_topologies(self) -> dict[str, Topology]:
         """Return all topologies to run drills on, by name: columns, variants and combinations."""

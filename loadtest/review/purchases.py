@@ -27,7 +27,12 @@ from loadtest.review.costs import Cost, count_items, price
 from loadtest.review.ranges import SensitivityCase, YearlyFigures
 from loadtest.review.worth import CostBenefit, assess_worth
 
-_UPGRADED_BY: Final = {"site": STANDBY, "link": STANDBY, "witness": AUTOMATIC_FAILOVER}
+_UPGRADED_BY: Final = {
+    "site": (STANDBY,),
+    "link": (STANDBY,),
+    "witness": (STANDBY, AUTOMATIC_FAILOVER),  # an operator's failover needs etcd's quorum too
+}
+"""The changes that need the design's version of an item. The first that is bought pays for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,21 +132,21 @@ class Renewal:
         yearly = YearlyFigures({"before": before, "after": after}, self._new.assumptions.business)
         return assess_worth(cost, "before", "after", yearly)
 
-    def _purchase_of(self, change: str) -> str:
-        return change if change in self.changes else REPLACEMENT
+    def _find_payer(self, item: str) -> str:
+        """Return the purchase that bears the difference in an item's price."""
+        payers = (change for change in _UPGRADED_BY.get(item, ()) if change in self.changes)
+        return next(payers, REPLACEMENT)
 
     def _price(self, change: str, before: Design, after: Design) -> Cost:
         """Price the items that a purchase adds, and the rise for those that it upgrades."""
         owned, had, has = (count_items(design.topology) for design in (self._old, before, after))
         old, new = (design.assumptions.prices.by_item() for design in (self._old, self._new))
         items = {key: has[key] - had[key] for key in has if has[key] != had[key]}
-        if change == AUTOMATIC_FAILOVER:
-            items.setdefault("witness", 0)  # it needs a price, even if the old model has one
         upgrades = tuple(
             key
             for key, count in owned.items()
             if count and old.get(key) != new.get(key)
-            if self._purchase_of(_UPGRADED_BY.get(key, REPLACEMENT)) == change
+            if self._find_payer(key) == change
         )
         unpriced = [key for key in items if key not in new]
         unpriced += [key for key in upgrades if key not in old or key not in new]

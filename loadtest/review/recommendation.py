@@ -13,7 +13,7 @@ from loadtest.availability.assumptions import YEAR_S, Business, Targets
 from loadtest.review.candidates import Candidate
 from loadtest.review.ranges import SensitivityCase, YearlyFigures
 from loadtest.review.summary import Review
-from loadtest.review.targets import TargetStatus, can_meet_availability, judge
+from loadtest.review.targets import can_meet_availability, judge
 
 _RESPONSE: Final = "operator.response_s"
 """The one assumption that affects more than the yearly figures: it is part of a manual RTO."""
@@ -71,8 +71,6 @@ def _build_check(
     """Return a function that says whether a candidate meets every target in one case."""
     percent = targets.availability_percent
     others = replace(targets, availability_percent=None)
-    if _is_peak_open(review, candidates, targets):
-        others = replace(others, peak_per_s=None)
     eligible = {
         name
         for name, each in candidates.items()
@@ -95,14 +93,3 @@ def _build_check(
         return is_available and meets_other_targets(name, case.factor if is_varied else 1.0)
 
     return meets_targets
-
-
-def _is_peak_open(review: Review, candidates: Mapping[str, Candidate], targets: Targets) -> bool:
-    """Whether a peak is undetermined for every candidate, and other targets can decide instead."""
-    if targets.peak_per_s is None or not replace(targets, peak_per_s=None).is_set:
-        return False
-    return all(
-        judge(review, each.system, each.estimate, targets)["capacity"].status
-        is TargetStatus.NOT_MEASURED
-        for each in candidates.values()
-    )

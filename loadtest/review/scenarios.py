@@ -43,7 +43,8 @@ class Scenario:
     """One row of the review. The last of `faults` is measured; earlier ones set the scene.
 
     A `crashes_only` review has only the `basic` scenarios. If `outage_expected`, no design can
-    continue without losing payments, so the right result is to stop until the repair. A `planned`
+    continue without losing payments, so the right result is to stop until the repair. If
+    `delay_expected`, the design accepts slower payments until the repair, to lose none. A `planned`
     event is shown, but does not count as a failure. A fault that only slows payments down is kept
     in place for `degraded_s`. Topologies share its runs only if they agree in `depends_on`.
     """
@@ -53,6 +54,7 @@ class Scenario:
     faults: tuple[Fault, ...] = ()
     basic: bool = True
     outage_expected: bool = False
+    delay_expected: bool = field(default=False, kw_only=True)
     planned: bool = False
     degraded_s: float = 0.0
     depends_on: Callable[[traits.Traits], Hashable] = field(kw_only=True)
@@ -70,7 +72,7 @@ class Scenario:
 
     def unsupported(self, topology: Topology) -> str:
         """Why the scenario does not apply to a topology; empty if it does."""
-        if topology.postgres and self in (SLOW_DISK, SLOW_SITE):
+        if topology.postgres and self in (SLOW_DISK, SLOW_SITE, SLOW_STANDBY):
             return "disk faults cannot be injected into PostgreSQL"
         has_witness = len(topology.places()) > len(topology.sites)
         if self in (WITNESS, SITE_WITHOUT_WITNESS) and not has_witness:
@@ -215,6 +217,15 @@ SLOW_SITE: Final = Scenario(
     degraded_s=20.0,
     depends_on=traits.takeover,
 )
+SLOW_STANDBY: Final = Scenario(
+    "standby-slow-disks",
+    BilingualText("Standby site's disks are slow", "待機サイトのディスク遅延"),
+    (SlowDisk("standby-site", 100),),
+    basic=False,
+    delay_expected=True,
+    degraded_s=SLOW_SITE.degraded_s,
+    depends_on=traits.replication,
+)
 SITE_HANGS: Final = Scenario(
     "site-hangs",
     BilingualText("Active site hangs", "稼働系サイトのハング"),
@@ -246,6 +257,7 @@ FAILURES: Final = (
     *SILENT_FAILURES,
     SLOW_DISK,
     SLOW_SITE,
+    SLOW_STANDBY,
     LOSSY_SWITCH,
     *DOUBLE_FAILURES,
     SITE_DURING_OUTAGE,
@@ -271,6 +283,7 @@ _SEQUENCES: Final = (
     (SITE_VANISHES,),
     (SLOW_DISK,),  # injectable disk faults slow a node down, which would distort other scenarios
     (SLOW_SITE,),
+    (SLOW_STANDBY,),
     (SITE_DURING_MAINTENANCE,),
     (SITE_DURING_OUTAGE,),
     (LOSSY_SWITCH,),

@@ -21,7 +21,9 @@ from loadtest.review.scenarios import (
     SITE_FLEET,
     SITE_WITHOUT_WITNESS,
     SLOW_SITE,
+    SLOW_STANDBY,
     WITNESS,
+    Scenario,
 )
 
 FORMAT: Final = 9
@@ -85,14 +87,13 @@ def _read_results(path: Path) -> _Results:
                 later_scenarios=(SLOW_SITE.name, SITE_FLEET.name),
                 latency_rate=results.plan.rate,
             )
-        # A review of a few chosen failures did not choose the new ones either.
-        chosen = results.plan.chosen_scenarios
-        has_all = all(each.name in chosen for each in SINGLE_FAILURES if not each.planned)
-        if found < 7 and (has_all or not chosen):
-            later = (*results.plan.later_scenarios, WITNESS.name, SITE_WITHOUT_WITNESS.name)
-            results.plan = msgspec.structs.replace(results.plan, later_scenarios=later)
+        if found < 7:
+            results.plan = _with_later_scenarios(results.plan, WITNESS, SITE_WITHOUT_WITNESS)
         if found < 8:
             results.plan = msgspec.structs.replace(results.plan, combinations=False)
+        if found < 9:
+            results.plan = _with_later_scenarios(results.plan, SLOW_STANDBY)
+            results.plan = msgspec.structs.replace(results.plan, earlier_combinations=True)
         if found < 4:
             for run in results.runs:
                 _mark_capacity_as_lower_bound(run)
@@ -103,6 +104,16 @@ def _read_results(path: Path) -> _Results:
     except (OSError, ValueError, msgspec.MsgspecError) as problem:
         raise ReviewError(f"cannot read {path}: {problem}; choose another --out") from problem
     return results
+
+
+def _with_later_scenarios(plan: Plan, *scenarios: Scenario) -> Plan:
+    """Let a plan be complete without scenarios that its release lacked."""
+    chosen = plan.chosen_scenarios
+    has_all = all(each.name in chosen for each in SINGLE_FAILURES if not each.planned)
+    if chosen and not has_all:  # a review of a few chosen failures did not choose these either
+        return plan
+    later = (*plan.later_scenarios, *(each.name for each in scenarios))
+    return msgspec.structs.replace(plan, later_scenarios=later)
 
 
 def _mark_capacity_as_lower_bound(run: Run) -> None:

@@ -73,7 +73,8 @@ class Outcome:
     `etcd_leader_hit` has an item for each run that recorded where etcd's leader was. `worst_runs`
     counts the runs that ended as `ended_by` says, `site_failovers` those with a site failover, and
     `forced_runs` those in which it was forced. `failure_ms` and `repair_ms` are the parts of
-    `downtime_ms`, from the runs that recorded them.
+    `downtime_ms`, from the runs that recorded them. Designs are compared by `before_repair_ms`,
+    which is `downtime_ms` without any pause that the repair caused.
     """
 
     runs: int
@@ -96,6 +97,7 @@ class Outcome:
     forced_runs: int = 0
     failure_ms: Spread | None = None
     repair_ms: Spread | None = None
+    before_repair_ms: Spread = field(kw_only=True)
 
     @classmethod
     def of(cls, impacts: Sequence[Impact], waiting: Sequence[Impact] = ()) -> Outcome:
@@ -124,6 +126,7 @@ class Outcome:
             forced_runs=sum(each.forced for each in impacts),
             failure_ms=Spread.of_known(each.failure_ms for each in parts),
             repair_ms=Spread.of_known(each.repair_ms for each in parts),
+            before_repair_ms=Spread.of([each.before_repair_ms for each in impacts]),
         )
 
     @property
@@ -221,6 +224,13 @@ class System:
     def is_latency_saturated(self) -> bool:
         """Whether the machine was less than half idle in any measurement of latency."""
         return any(each.is_saturated for each in samples(self.runs, STEADY, SteadyState))
+
+    def estimate_cores(self, peak_per_s: float | None) -> float | None:
+        """Return the cores that each server needs for a peak, by the worst run; None if unknown."""
+        if peak_per_s is None:
+            return None
+        sizes = (each.estimate_cores(peak_per_s) for each in samples(self.runs, CAPACITY, Capacity))
+        return max(filter(None, sizes), default=None)
 
     @property
     def unplanned(self) -> dict[str, Outcome]:
@@ -337,7 +347,8 @@ class Review:
         """Whether the design's outcome in a scenario allows a pass."""
         if SCENARIOS[scenario].outage_expected:
             return outcome.stopped_safely
-        return outcome.tolerated if self.is_built_in else outcome.resumed_safely
+        has_limits = self.is_built_in and not SCENARIOS[scenario].delay_expected
+        return outcome.tolerated if has_limits else outcome.resumed_safely
 
 
 def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
@@ -424,7 +435,7 @@ def _advantage(one: Outcome, other: Outcome) -> Benefit:
 
 def _is_faster(one: Outcome, other: Outcome) -> bool:
     """Whether every downtime of `one` is shorter than every one of `other`, beyond the noise."""
-    return one.downtime_ms.greatest + NOISE_MS < other.downtime_ms.least
+    return one.before_repair_ms.greatest + NOISE_MS < other.before_repair_ms.least
 
 
 def _attribute_benefits(

@@ -110,7 +110,9 @@ def _by_failure(
 
 def _format_downtime_range(outcome: Outcome) -> str:
     """Format the shortest and longest downtime in seconds, unless the drill chose them."""
-    return _NO_FIGURE if words.is_open_ended(outcome) else words.span(outcome.downtime_ms, 1000, 2)
+    if words.is_open_ended(outcome):
+        return _NO_FIGURE
+    return words.span(outcome.before_repair_ms, 1000, 2)
 
 
 def _format_parts(outcome: Outcome) -> str:

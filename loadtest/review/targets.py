@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from loadtest.availability.assumptions import Targets
+from loadtest.availability.assumptions import YEAR_S, Targets
 from loadtest.availability.estimate import Estimate
 from loadtest.client.services import OFFERED
 from loadtest.reports.model import DowntimeEnd
@@ -54,7 +54,7 @@ class Doubt(enum.StrEnum):
     MODEL = "model"
 
 
-NOISE: Final = (Doubt.STRADDLED, Doubt.BUSY, Doubt.SERVER_SIZE)
+NOISE: Final = (Doubt.STRADDLED, Doubt.BUSY, Doubt.NO_CAPACITY, Doubt.SERVER_SIZE)
 """These doubts come from the test machine, so they exclude no design from the choice."""
 
 
@@ -295,14 +295,14 @@ def _is_left_to_repair(system: System) -> bool:
 def _availability(
     review: Review, system: System, estimate: Estimate, percent: float | None
 ) -> Figure:
-    """Judge the yearly estimate. It meets a target only if its failover times were measured."""
+    """Judge the yearly estimate. A failover time that was not measured decides neither way."""
     value = 100 * estimate.availability
     if percent is None:
         return Figure(value)
     if not estimate.usable or any(contradictions(system)):
         return Figure(value, status=TargetStatus.NOT_MEASURED, doubt=Doubt.MODEL)
-    if value < percent:
+    if value + 100 * estimate.assumed_pause_s / YEAR_S < percent:
         return Figure(value, status=TargetStatus.MISSED)
-    if _missing(review, system, UNPLANNED_SINGLE_FAILURES):
+    if value < percent or _missing(review, system, UNPLANNED_SINGLE_FAILURES):
         return Figure(value, status=TargetStatus.NOT_MEASURED, doubt=Doubt.INCOMPLETE)
     return Figure(value, status=TargetStatus.MET)

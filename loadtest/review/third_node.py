@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from deploy.bilingual import BilingualText
+from loadtest.availability.labels import causes_label
 from loadtest.review import words
 from loadtest.review.combinations import THIRD_NODE
 from loadtest.review.decision import Decision
 from loadtest.review.words import text
 from loadtest.review.worth import CostBenefit
 from loadtest.review.yearly_cells import (
+    format_gain,
     format_modelled_money,
     format_money,
     format_payments,
@@ -26,10 +28,7 @@ def explain(decision: Decision) -> Iterator[BilingualText]:
     price = worth.cost.yearly_yen
     if worth.net_gain and price is not None:
         saved = worth.net_gain.value + price
-        if worth.net_gain.value <= 0:
-            yield text("third_does_not_pay")
-        else:
-            yield text("third_would_pay" if _is_left_out(decision) else "third_pays")
+        yield text(_judge(decision, worth))
         key = "third_costs_and_saves" if saved >= 0 else "third_costs_and_adds"
         value = format_modelled_money(abs(saved), currency)
         yield text(key, format_money(price, currency), value, _describe_effects(worth))
@@ -37,8 +36,25 @@ def explain(decision: Decision) -> Iterator[BilingualText]:
         yield text("third_costs", format_money(price, currency), _describe_effects(worth))
     else:
         yield text("third_gives", _describe_effects(worth))
+    if part := worth.largest_saving:
+        yield text("largest_saving", causes_label(part.causes), format_time(part.downtime_s))
+    if worth.is_measured and worth.reversal:
+        case, gain = worth.reversal
+        yield text(
+            "reverses", words.suppose(case), text("the_third_node"), format_gain(gain, currency)
+        )
     if decision.targets.is_set:
         yield from _relate_to_targets(decision, worth)
+
+
+def _judge(decision: Decision, worth: CostBenefit) -> str:
+    """Return the key of the sentence that says whether the third node pays."""
+    assert worth.net_gain
+    if not worth.is_measured:
+        return "third_undetermined"
+    if worth.net_gain.value <= 0:
+        return "third_does_not_pay"
+    return "third_would_pay" if _is_left_out(decision) else "third_pays"
 
 
 def _describe_effects(worth: CostBenefit) -> BilingualText:
@@ -59,8 +75,11 @@ def _relate_to_targets(decision: Decision, worth: CostBenefit) -> Iterator[Bilin
     gain = worth.net_gain.value if worth.net_gain else 0
     if change.needed_for:
         yield text("third_needed", words.name_targets(change.needed_for))
+    elif change.undetermined:
+        yield text("third_may_be_needed", words.name_targets(change.undetermined))
     elif THIRD_NODE in decision.bought and gain:
-        yield text("third_cheapest" if gain < 0 else "third_for_gain")
+        if worth.is_measured and not decision.list_rivals():
+            yield text("third_cheapest" if gain < 0 else "third_for_gain")
     elif decision.chosen and not (gain > 0 and _is_left_out(decision)):
         yield text("third_not_needed")
 

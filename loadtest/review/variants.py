@@ -101,7 +101,7 @@ def _weaker_standby_variants(name: str, design: Topology) -> Iterator[Variant]:
             "synchronous_standby",
             f"{name}-async",
             with_standby_of(design, find(OLD_SYSTEM)),
-            (scenarios.STEADY, scenarios.STANDBY, scenarios.SITE),
+            (scenarios.STEADY, scenarios.STANDBY, scenarios.SITE, scenarios.SLOW_STANDBY),
         )
     if design.switching.mode is Mode.AUTOMATIC:
         affected = (scenarios.LEADER, scenarios.SITE)

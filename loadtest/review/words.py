@@ -79,10 +79,10 @@ def _in_runs(what: BilingualText, count: int, outcome: Outcome) -> BilingualText
 
 
 def downtime(outcome: Outcome) -> BilingualText:
-    """Format a failure's median downtime, or say that it lasted until the repair."""
+    """Format the median downtime from a failure itself, or say that it lasted until the repair."""
     if is_open_ended(outcome):
         return _in_runs(text(_OPEN_ENDED[outcome.ended_by]), outcome.worst_runs, outcome)
-    return same(seconds(outcome.downtime_ms.median))
+    return same(seconds(outcome.before_repair_ms.median))
 
 
 def most_lost(outcome: Outcome) -> BilingualText:
@@ -189,6 +189,11 @@ def describe_bound(capacity: Capacity) -> BilingualText:
     return describe_limit(capacity.limited_by)
 
 
+def capitalise(sentence: BilingualText) -> BilingualText:
+    """Start the English text with a capital letter."""
+    return BilingualText(sentence.en[0].upper() + sentence.en[1:], sentence.ja)
+
+
 def headline(system: System, called: BilingualText | None = None) -> BilingualText:
     """State in one sentence how many of the measured failures a topology tolerated."""
     if not system.unplanned:
@@ -275,6 +280,22 @@ def describe_design(topology: Topology) -> BilingualText:
     return text(key, count_servers(topology))
 
 
+def name_assumption(key: str) -> BilingualText:
+    """Name an input in plain words."""
+    table, _, field = key.partition(".")
+    if field in ("per_year", "duration_s", "response_s", "payments_per_s"):
+        return text(f"the_{field}", labels.causes_label([table]))
+    return text("the_input", labels.input_label(key))
+
+
+def suppose(case: tuple[str, float], called: BilingualText | None = None) -> BilingualText:
+    """Word a changed input and its factor as a condition. The input may be `called` otherwise."""
+    key, factor = case
+    if key == NETWORK_FAILOVER:
+        return text("if_failover" if factor else "if_no_failover")
+    return text("if_doubled" if factor > 1 else "if_halved", called or name_assumption(key))
+
+
 def describe_assumption(key: str, *groups: Iterable[Estimate]) -> BilingualText:
     """Name an input in plain words, with its values in the first group that assumes it."""
     if key == NETWORK_FAILOVER:
@@ -283,16 +304,13 @@ def describe_assumption(key: str, *groups: Iterable[Estimate]) -> BilingualText:
     for estimates in groups:
         inputs = (estimate.inputs.get(key) for estimate in estimates)
         values = values or sorted(used.value for used in inputs if used and not used.measured)
-    table, _, field = key.partition(".")
-    name = text("the_input", labels.input_label(key))
-    if field in ("per_year", "duration_s", "response_s", "payments_per_s"):
-        name = text(f"the_{field}", labels.causes_label([table]))
+    field = key.partition(".")[2]
     shown = format_range([labels.format_input(key, value) for value in values])
     if field == "per_year" and all(0 < value < 1 for value in values):
         shown = text("once_in", format_range([*map(labels.format_interval, reversed(values))]))
     elif field == "per_year":
         shown = text("times_a_year", shown)
-    return text("because", name, text("assumed", shown))
+    return text("because", name_assumption(key), text("assumed", shown))
 
 
 def name_targets(keys: Iterable[str]) -> BilingualText:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Literal
 
-from loadtest.availability.estimate import Estimate
+from loadtest.availability.estimate import Contributor, Estimate
 from loadtest.review.costs import Cost
 from loadtest.review.ranges import Range, SensitivityCase, YearlyFigures
 
@@ -21,8 +21,10 @@ class CostBenefit:
     in every case. Both are None unless every item has a price. `reversal` is a case in which the
     net gain has the other sign, and its value then.
 
-    If a saving is negative, the last two fields say what rises most: the causes of the downtime,
-    and `forced_failover` or `disk_loss` for the lost payments.
+    If a saving is negative, the `more_` fields say what rises most: the causes of the downtime,
+    and `forced_failover` or `disk_loss` for the lost payments. Otherwise `largest_saving` is the
+    cause whose downtime falls most, and by how much. Unless it `is_measured`, a failover time on
+    either side is only assumed, so the gain does not show whether the purchase pays.
     """
 
     cost: Cost
@@ -34,6 +36,8 @@ class CostBenefit:
     reversal: tuple[SensitivityCase, float] | None
     more_downtime_from: tuple[str, ...] | None = None
     more_losses_from: Literal["forced_failover", "disk_loss"] | None = None
+    largest_saving: Contributor | None = None
+    is_measured: bool = True
 
 
 def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> CostBenefit:
@@ -64,6 +68,7 @@ def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> 
     payments = saved("lost_payments")
     reduced = saved("reduced_service_s")
     estimates = yearly.estimates[before], yearly.estimates[after]
+    savings = _list_savings(*estimates)
     return CostBenefit(
         cost=cost,
         saved_downtime_s=downtime,
@@ -72,19 +77,23 @@ def assess_worth(cost: Cost, before: str, after: str, yearly: YearlyFigures) -> 
         price_per_hour=price_per_hour,
         saved_reduced_service_s=reduced,
         reversal=reversal,
-        more_downtime_from=_find_added_downtime(*estimates) if downtime.value < 0 else None,
+        more_downtime_from=savings[0].causes if downtime.value < 0 else None,
         more_losses_from=_find_added_losses(*estimates) if payments.value < 0 else None,
+        largest_saving=savings[-1] if downtime.value > 0 else None,
+        is_measured=all(each.is_measured for each in estimates),
     )
 
 
-def _find_added_downtime(before: Estimate, after: Estimate) -> tuple[str, ...]:
-    """Return the causes whose downtime rises most."""
-    added_s: dict[tuple[str, ...], float] = defaultdict(float)
+def _list_savings(before: Estimate, after: Estimate) -> list[Contributor]:
+    """List how much each cause's downtime falls, the smallest saving first."""
+    saved_s: dict[tuple[str, ...], float] = defaultdict(float)
     for each in after.contributors:
-        added_s[each.causes] += each.downtime_s
+        saved_s[each.causes] -= each.downtime_s
     for each in before.contributors:
-        added_s[each.causes] -= each.downtime_s
-    return max(added_s, key=added_s.__getitem__)
+        saved_s[each.causes] += each.downtime_s
+    return [
+        Contributor(causes, saved_s[causes]) for causes in sorted(saved_s, key=saved_s.__getitem__)
+    ]
 
 
 def _find_added_losses(

@@ -68,6 +68,11 @@ def format_modelled_money(amount: float, currency: str) -> BilingualText:
     return abbreviate_money(_round(amount), currency)
 
 
+def format_gain(amount: float, currency: str) -> BilingualText:
+    """Call a modelled sum a yearly net gain or net loss."""
+    return text("gain" if amount >= 0 else "loss", format_modelled_money(abs(amount), currency))
+
+
 def abbreviate_money(rounded: float, currency: str) -> BilingualText:
     """Format a sum with all its digits, such as `¥438.6M` or `¥4.386億`."""
     sign_and_currency = format_money(rounded, currency).rstrip("0123456789,")

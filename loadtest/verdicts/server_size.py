@@ -40,7 +40,7 @@ def estimate_size(carried: Sequence[CapacityMeasured]) -> ServerSize | None:
     alike = [each for each in saturations if each.node_cpu == worst.node_cpu]
     memories_mib = [each.memory_mib for each in saturations if each.memory_mib]
     return ServerSize(
-        cores=_round_up(_estimate_cores(worst, peak)),
+        cores=round_up(_estimate_cores(worst, peak)),
         measured_cores=worst.node_cpu or 0.0,
         headroom=round(min(each.rate for each in alike) / peak, 4),
         is_upper_bound=not worst.is_conclusive,
@@ -49,14 +49,18 @@ def estimate_size(carried: Sequence[CapacityMeasured]) -> ServerSize | None:
 
 
 def _estimate_cores(saturation: Saturation, peak: float) -> float:
-    """Scale the CPU time of the requests to the peak. That of heartbeats and timers is fixed."""
-    used_cores = saturation.leader_cores or 0.0
+    used_cores, idle_cores = saturation.leader_cores or 0.0, saturation.idle_cores or 0.0
+    return scale_cores(used_cores, idle_cores, peak / saturation.rate)
+
+
+def scale_cores(used_cores: float, idle_cores: float, factor: float) -> float:
+    """Return the size for `factor` times the requests. The CPU time of timers stays fixed."""
     # In a leader that is barely above idle, the difference of the two figures is mostly noise.
-    idle_cores = min(saturation.idle_cores or 0.0, used_cores / 2)
-    return (idle_cores + (used_cores - idle_cores) * peak / saturation.rate) / PEAK_SHARE
+    idle_cores = min(idle_cores, used_cores / 2)
+    return (idle_cores + (used_cores - idle_cores) * factor) / PEAK_SHARE
 
 
-def _round_up(cores: float) -> float:
+def round_up(cores: float) -> float:
     """Round up to hundredths of a core, or to tenths from one core on."""
     steps = 100 if cores < 1 else 10
     return math.ceil(cores * steps) / steps

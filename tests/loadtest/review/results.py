@@ -78,7 +78,9 @@ def run_of(job: Job) -> Run:
         }
     if not job.topology.sites[-1].batch_every_ms and job.topology.switching.mode == "manual":
         switched = replace(FORCED, lost=0, services=7, forced=False)
-        special |= dict.fromkeys(("site", "site-fleet", "site-hangs"), switched)
+        special |= dict.fromkeys(("site", "site-fleet", "site-hangs", "site-vanishes"), switched)
+        if job.topology.sites[0].switches == 1:
+            special["switch"] = switched
     if job.name == "renewed-2node":
         special |= {"leader-during-standby-outage": OUTAGE, "site-during-maintenance": OUTAGE}
     if job.waits:

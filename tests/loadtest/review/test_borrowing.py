@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from deploy.topology import find
 from deploy.topology.derived import with_one_switch
+from deploy.topology.toml_file import topology_toml
 from loadtest.client.services import OFFERED
 from loadtest.review import published
 from loadtest.review.borrowing import agree, borrow
@@ -26,7 +27,7 @@ SINGLE = {each.name for each in UNPLANNED_SINGLE_FAILURES}
 def list_gaps(review):
     old, new = (review.systems[name].topology for name in ("legacy-2node", "renewed-3node"))
     systems = (with_borrowed(review, "", mix(old, new, bought)) for bought in COMBINATIONS)
-    return {name for each in systems for name in SINGLE - each.failures.keys()}
+    return {name for each in systems for name in (SINGLE | {"capacity"}) - each.origins.keys()}
 
 
 def test_four_changes_allow_twelve_different_topologies_from_the_old_to_the_new():
@@ -103,7 +104,7 @@ def test_plan_has_no_run_of_a_combination_that_could_be_left_out(nodes):
     runs = completed(plan)
     assert not list_gaps(summarise(plan, runs))
     planned = [(each.name, one.name) for each in plan.further_runs() for one in each.scenarios]
-    assert len(planned) == (6 if nodes else 7)
+    assert len(planned) == (9 if nodes else 11)
     for name, scenario in planned:
         others = [run for run in runs if not (run.name == name and scenario in run.observations)]
         assert list_gaps(summarise(plan, others)) == {scenario}
@@ -123,6 +124,28 @@ def test_only_a_review_in_file_format_8_plans_runs_of_combinations(number, is_pl
     results = summarise(store.plan, store.runs)
     assert (store.plan.combinations, bool(results.combinations)) == (is_planned, is_planned)
     assert results.missing == 0
+
+
+def test_review_in_file_format_8_keeps_the_runs_of_its_combinations():
+    store = ReviewStore(Path(__file__).with_name("format8"))
+    assert store.plan.current(store.runs) == store.runs
+    planned = {each.name: each.topology for each in store.plan.further_runs()}
+    today = {
+        e.name: e.topology for e in replace(store.plan, earlier_combinations=False).further_runs()
+    }
+    name = "legacy-2node-with-standby"
+    assert [each[name].operators.network_failures for each in (planned, today)] == [False, True]
+
+
+def test_file_with_the_name_of_another_combination_is_a_column_and_takes_no_runs_away(tmp_path):
+    """0.8.0 wrote this choice, whose operators wait after a network failure."""
+    name = "legacy-2node-with-standby"
+    earlier = replace(published.load()[0], earlier_combinations=True).all_topologies()[name]
+    (path := tmp_path / f"{name}.toml").write_bytes(topology_toml(earlier))
+    review = combine(published.load(), unmeasured=[str(path)])
+    assert review.systems[name].failures["site-vanishes"].ended_by == "repair"
+    assert review.systems[f"{name}-0"].failures["site-vanishes"].ended_by == "operators"
+    assert (review.missing, list_gaps(review)) == (0, set())
 
 
 def test_five_nodes_use_their_own_runs_where_there_are_any():

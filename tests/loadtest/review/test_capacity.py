@@ -65,7 +65,7 @@ def said(runs, plan=PLAN):
 
 def test_figure_and_share_come_from_the_saturation(evidence):
     found = observe(with_saturation(evidence), [CAPACITY])
-    assert found == {"capacity": Capacity(1070, node_cpu=0.3)}
+    assert found == {"capacity": Capacity(1070, node_cpu=0.3, leader_cores=0.3)}
     assert words.describe(found["capacity"]).en == "1,070 requests/s with 0.3 cores for each server"
 
 
@@ -82,7 +82,7 @@ def test_leader_below_its_share_gives_a_lower_bound_that_names_its_limit(
 ):
     limited = with_saturation(evidence, leader_cores=0.2, bottleneck=bottleneck)
     found = observe(limited, [CAPACITY])["capacity"]
-    assert found == Capacity(1070, True, limit, 0.3, named)
+    assert found == Capacity(1070, True, limit, 0.3, named, 0.2)
     assert words.describe(found).en.startswith("at least 1,070")
     assert named.label.ja in words.describe(found).ja
 
@@ -167,6 +167,28 @@ def test_peak_above_the_capacity_at_a_share_is_undetermined_and_not_missed(peak,
     assert (figure.value, figure.status, figure.doubt) == (1070, status, doubt)
     notes = words.paragraph(overview.designs(*arguments).notes)
     assert [f"kessai capacity --peak {peak} " in each for each in notes] == [bool(doubt)] * 2
+
+
+@pytest.mark.parametrize(
+    ("capacity", "peak", "size"),
+    [  # (0.05 idle + 0.25 for each 1,000 requests/s) / 0.7
+        (Capacity(1000, node_cpu=0.3, leader_cores=0.3, idle_cores=0.05), 400, "about 0.22 cores"),
+        (Capacity(1000, node_cpu=0.3, leader_cores=0.3, idle_cores=0.05), 5000, "about 1.9 cores"),
+        (Capacity(1000, True, None, 0.3, Bottleneck.DISK, 0.2), 2000, "at most 0.58 cores"),
+        (Capacity(1000, lower_bound=True), 400, None),
+    ],
+)
+def test_peak_sizes_the_servers_by_the_worst_run(capacity, peak, size):
+    runs = [
+        replace(run, observations={"capacity": replace(capacity, rate=1000 * run.seed)})
+        for run in completed(PLAN)
+    ]
+    arguments = decided(runs, PLAN, targets=Targets(peak_per_s=peak))
+    rows = [row for row in overview.designs(*arguments).rows if "size for the peak" in row.label]
+    assert [str(cell) for row in rows for cell in row.cells] == ([size] * 2 if size else [])
+    text = words.paragraph(conclusion(*arguments)).en
+    assert (f"needs {size} of the test machine's processor" in text) == bool(size)
+    assert ("needs a faster processor" in text) == (peak == 5000)
 
 
 def test_peak_that_only_the_old_system_reaches_at_the_share_does_not_change_the_choice():

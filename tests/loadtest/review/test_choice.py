@@ -94,6 +94,14 @@ def decided_for_rpo():
     return decided(replace(SINGLE, rto_s=None), per_hour=1, topology=without_witness)
 
 
+def decided_for_rpo_by_price():
+    """Without a cost of outages, automatic failover gains nothing."""
+    review, estimates = load_published()
+    assumed = replace(RATES, targets=replace(SINGLE, rto_s=None), prices=PRICES)
+    assumed = replace(assumed, topology={OLD: {"prices": {"witness": 0}}})
+    return review, estimates, decide(review, estimates, assumed)
+
+
 def said(*arguments):
     return " ".join(each.en for each in conclusion(*arguments))
 
@@ -161,12 +169,25 @@ def test_third_node_that_would_pay_is_left_out_if_it_misses_a_target():
     assert "a third node" not in text
 
 
-def test_rpo_alone_needs_only_the_identical_standby():
+def test_rpo_alone_needs_only_the_identical_standby_and_its_witness():
+    text = said(*decided_for_rpo_by_price())
+    assert text.startswith("For your targets, buy an identical standby. The sum")
+    assert "approve is ¥3,000,000 a year. That includes a witness" in text
     arguments = decided_for_rpo()
-    assert said(*arguments).startswith("For your targets, buy an identical standby. The sum")
     assert "a net loss" in said(*arguments)
     needs = {each.change: each.needed_for for each in arguments[2].changes if each.needed_for}
     assert needs == {"synchronous_standby": ("rpo",)}
+
+
+def test_long_rto_is_met_by_a_second_switch_and_an_identical_standby():
+    review, estimates = load_published()
+    assumed = replace(RATES, targets=replace(SINGLE, rto_s=7200), prices=PRICES)
+    decision = decide(review, estimates, assumed)
+    assert set(decision.bought) == {"second_switch", "synchronous_standby"}
+
+
+def test_conclusion_says_what_the_third_nodes_gain_consists_of():
+    assert "The largest part of that downtime is “pause on losing a follower”" in said(*decided())
 
 
 def test_combination_without_an_agreeing_run_meets_no_target():
@@ -195,7 +216,8 @@ def test_conclusion_says_which_target_needs_a_third_node_that_does_not_pay():
 
 
 def test_conclusion_names_the_failures_that_a_cheap_choice_does_not_tolerate():
-    cheap = said(*decided_for_rpo())
+    cheap = said(*decided_for_rpo_by_price())
+    assert "worse than the present system in these failures" in cheap
     assert "tolerates still stop or slow payments: “Network switch fails”," in cheap
     assert "still stop or slow" not in said(*decided())
 
@@ -215,6 +237,7 @@ def test_overlapping_failures_leave_the_choice_empty_and_give_one_for_single_fai
 def test_negative_saving_has_its_cause_beside_it():
     # Quick repairs keep two failures from overlapping, which the larger standby would survive.
     assumed = RATES.with_tables({"node": {"per_year": 12, "duration_s": 60}})
+    assumed = assumed.with_tables({"switch": {"per_year": 0}, "link": {"per_year": 0}})
     assumed = replace(assumed, targets=replace(SINGLE, rto_s=None), prices=PRICES)
     review = load_published()[0]
     decision = decide(review, modelled.estimates(review, assumed), assumed)

@@ -43,6 +43,9 @@ ESTIMATE = SimpleNamespace(
     downtime_s=158,
     single_copy_s=0,
     unavoidable_s=0,
+    assumed_pause_s=0,
+    is_measured=True,
+    contributors=[],
     loss_events=0,
     lost_payments=0,
     sensitivity=[],
@@ -342,7 +345,7 @@ def test_vanished_site_that_operators_wait_for_loses_what_a_crashed_one_does(rpo
 
 def test_conclusion_without_targets_counts_the_tolerated_failures():
     first = conclusion(*decided(targets=Targets()))[0]
-    assert first.en.startswith("The design with 3 + 3 servers recovers from 17 of 19")
+    assert first.en.startswith("The design with 3 + 3 servers recovers from 18 of 20")
 
 
 @pytest.mark.parametrize(("p99_ms", "is_chosen"), [(50, True), (45, False)])

@@ -14,7 +14,7 @@ from loadtest.review.observations import Impact
 from loadtest.review.plan import ReviewError
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.summary import Origin
-from tests.loadtest.review.results import FEW_EVENTS, FORCED, IMPACT, PRICES, completed, plan_of
+from tests.loadtest.review.results import FEW_EVENTS, IMPACT, PRICES, completed, plan_of
 
 PUBLISHED = published.load()
 
@@ -140,12 +140,7 @@ def test_active_site_offers_only_its_own_services(edited):
 def test_recommendation_depends_on_the_operator_if_the_rto_does(edited, decided, rto_s, factor):
     targets = Targets(rto_s=rto_s, overlapping_failures=False)
     source = edited("renewed-3node", manual)
-    # No published operator has failed over from a vanished site.
-    assert "ours" not in decided(source, targets=targets)[2].recommendation.designs
-    plan = plan_of(source, rtt_ms=8, attribution=False, chosen_scenarios=("site-vanishes",))
-    switched = {"site-vanishes": replace(FORCED, lost=0, services=7, forced=False)}
-    own = plan, [replace(run, observations=switched) for run in completed(plan)]
-    found = decided(source, own, targets=targets)[2].recommendation
+    found = decided(source, targets=targets)[2].recommendation
     assert (found.holds, found.factor) == (factor == 1, factor)
     assert ("ours" in found.designs, "ours" in found.becomes) == (factor >= 1, factor < 1)
 

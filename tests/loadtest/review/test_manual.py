@@ -120,7 +120,7 @@ def test_third_node_is_credited_only_with_a_measured_gain(slow, said, not_said):
     answer = section(page, "What the third node buys")
     assert f"{said} in these failures:\n\n- Leader hangs:" in answer
     assert not_said not in answer
-    assert "no clear difference in 18 of the 19 failures" in answer
+    assert "no clear difference in 19 of the 20 failures" in answer
 
 
 def test_capacity_is_given_for_both_designs_and_a_lower_bound_is_marked():

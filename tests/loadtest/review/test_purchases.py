@@ -78,7 +78,11 @@ def test_first_row_is_the_best_single_purchase(assumed):
         "synchronous_standby": (active, twin),
     }
     today = yearly_total(old, assumed)
-    gains = {k: today - yearly_total(replace(old, sites=v), assumed) for k, v in singles.items()}
+    bought = {change: replace(old, sites=sites) for change, sites in singles.items()}
+    bought["synchronous_standby"] = replace(
+        bought["synchronous_standby"], operators=find(NEW).operators
+    )
+    gains = {change: today - yearly_total(each, assumed) for change, each in bought.items()}
     rows = renewal(OLD, assumed, assumed).rank()
     first = next(iter(rows))
     assert [gains[first], rows[first].net_gain.value] == pytest.approx([max(gains.values())] * 2)
@@ -129,7 +133,7 @@ def test_table_says_which_target_needs_a_change_that_does_not_pay(per_year, is_n
 def test_review_without_an_old_system_starts_from_the_design_without_its_changes():
     decision = decided({"site": {"per_year": 0.1}}, [NEW])[2]
     costs = [change.cost.yearly_yen for change in decision.changes]
-    assert costs == [2 * PRICES.server, 2 * PRICES.switch, PRICES.server, PRICES.witness]
+    assert costs == [2 * PRICES.server, 2 * PRICES.switch, PRICES.server, 0]
     assert (decision.purchases.keys(), decision.remainder) == (set(CHANGES), None)
 
 

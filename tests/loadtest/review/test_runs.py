@@ -245,7 +245,7 @@ def test_review_completes_the_other_scenarios_when_one_always_crashes(store, evi
     said = []
     runner.run_missing(store, execute, "a laptop", said.append)
     assert {job.batch for job in store.plan.missing(ReviewStore(store.folder).runs)} == {(SITE,)}
-    assert said[0].startswith("[1/28] legacy-2node, run 1; about")
+    assert said[0].startswith("[1/30] legacy-2node, run 1; about")
     assert said.count("  incomplete: RuntimeError: no etcd") == 4
 
 

@@ -40,7 +40,7 @@ def test_review_warns_of_a_stored_scenario_filter_that_a_new_option_can_replace(
     assert "only chosen scenarios: leader" in document()["warnings"][0]
     wider = document("--scenario", "follower,steady", "--scenario", "leader")["review"]
     assert (wider["failures"], wider["missing"]) == (["leader", "follower"], 2)
-    assert len(document("--scenario", "all")["review"]["failures"]) == 20
+    assert len(document("--scenario", "all")["review"]["failures"]) == 21
 
 
 @pytest.mark.soak(ci=True)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from deploy.topology import DEFAULT
 from loadtest.availability.measurements import SILENT
+from loadtest.evidence.repairs import DowntimeParts
 from loadtest.evidence.ruling import Ruling
 from loadtest.review import tables
 from loadtest.review.summary import Benefit, Outcome, benefit, summarise
@@ -128,7 +129,7 @@ def reviewed(name, repeat=1, crashes_only=False, **first_run):
 def test_failures_that_were_not_measured_are_counted_apart_from_the_others():
     plan = plan_of("renewed-3node")
     design = summarise(plan, completed(plan)[:1]).systems[plan.design]
-    assert re.findall(r" (\d+)", headline(design).en) == ["5", "5", "5", "14"]
+    assert re.findall(r" (\d+)", headline(design).en) == ["5", "5", "5", "15"]
 
 
 @pytest.mark.parametrize(
@@ -137,7 +138,7 @@ def test_failures_that_were_not_measured_are_counted_apart_from_the_others():
 def test_failure_is_not_tolerated_if_one_run_is_beyond_a_limit(beyond):
     review = reviewed("renewed-3node", repeat=3, switch=replace(IMPACT, **beyond))
     design = review.systems[review.design]
-    assert (design.tolerated, review.ruling) == (16, Ruling.FAIL)
+    assert (design.tolerated, review.ruling) == (17, Ruling.FAIL)
     assert "beyond the limits" in shown(design.failures["switch"]).en
 
 
@@ -176,7 +177,37 @@ def test_review_accepts_an_expected_outage_only_if_the_cluster_recovers_without_
     runs = completed(plan)
     runs[-1].observations["site-during-standby-outage"] = impact  # the operator waits
     review = summarise(plan, runs)
-    assert (review.ruling, review.systems[review.design].tolerated) == (ruling, 17)
+    assert (review.ruling, review.systems[review.design].tolerated) == (ruling, 18)
+
+
+@pytest.mark.parametrize(
+    ("impact", "ruling"),
+    [
+        (replace(IMPACT, added_latency_ms=300), Ruling.PASS),
+        (replace(IMPACT, added_latency_ms=300, lost=1), Ruling.FAIL),
+        (OUTAGE, Ruling.FAIL),
+    ],
+)
+def test_slow_standby_may_slow_payments_but_neither_stop_nor_lose_them(impact, ruling):
+    plan = plan_of(attribution=False)
+    runs = completed(plan)
+    for run in runs:
+        if run.name == plan.design and "standby-slow-disks" in run.observations:
+            run.observations["standby-slow-disks"] = impact
+    review = summarise(plan, runs)
+    assert review.ruling == ruling
+    assert not review.systems[plan.design].failures["standby-slow-disks"].tolerated
+
+
+def test_designs_are_compared_by_the_downtime_of_the_failure_and_not_of_its_repair():
+    def outcome(failure_ms, repair_ms):
+        parts = DowntimeParts(failure_ms, repair_ms)
+        impact = replace(IMPACT, downtime_ms=max(failure_ms, repair_ms), downtime_parts=parts)
+        return Outcome.of([impact, impact])
+
+    assert benefit(outcome(50, 600), outcome(530, 40)) is Benefit.FASTER
+    assert benefit(outcome(50, 40), outcome(50, 600)) is Benefit.NOTHING
+    assert downtime(outcome(50, 600)).en == "0.05 s"
 
 
 def test_longest_wait_is_shown_beside_downtime():

@@ -66,13 +66,14 @@ def test_rows_and_the_remainder_add_up_for_any_prices(decided, seed):
     assert sum(row.net_gain.value for row in rows) == pytest.approx(total.net_gain.value)
 
 
-def test_standby_bears_the_better_link_and_the_larger_sites(decided):
+def test_standby_bears_the_better_link_the_larger_sites_and_the_witness(decided):
     old = {OLD: {"prices": {"site": 5_000_000, "link": 100_000, "witness": 0}}}
     review, _, decision = decided(prices=PRICES, topology=old)
-    assert decision.changes[2].cost.yearly_yen == 1_000_000 + 2 * 4_000_000 + 400_000
+    assert decision.changes[2].cost.yearly_yen == 1_000_000 + 2 * 4_000_000 + 400_000 + 2_000_000
     assert decision.remainder.cost.yearly_yen == 0
     rows = change_table.changes(review, decision).rows
-    assert "Identical standby; 1 server, site upgrade, link upgrade" in [row.label for row in rows]
+    labels = [row.label for row in rows]
+    assert "Identical standby; 1 server, site upgrade, link upgrade, witness" in labels
 
 
 def test_net_gain_and_its_range_agree_with_a_calculation_by_hand(review, monkeypatch):
@@ -87,12 +88,11 @@ def test_net_gain_and_its_range_agree_with_a_calculation_by_hand(review, monkeyp
     def net_gain(response_s):
         # The outage ends with the operator or the repair, whichever comes first.
         outage_s = 1 / (1 / response_s + 1 / 36_000)
-        return 0.1 * (outage_s - 0.06) / 3600 * 100_000_000 - 2_000_000
+        return 0.1 * (outage_s - 0.06) / 3600 * 100_000_000
 
     gain = decision.changes[3].worth.net_gain
     by_hand = [net_gain(response_s) for response_s in (1800, 900, 3600)]
     assert [gain.value, gain.low, gain.high] == pytest.approx(by_hand, abs=10_000)
-    assert decision.changes[3].worth.price_per_hour.value == pytest.approx(42_000_000, rel=0.002)
 
 
 def test_change_shows_a_net_gain_with_the_costs_of_outages_and_else_a_price_per_hour(decided):
@@ -106,9 +106,9 @@ def test_change_shows_a_net_gain_with_the_costs_of_outages_and_else_a_price_per_
 
 
 def test_item_without_a_price_leaves_the_net_gain_open(decided):
-    decision = decided(prices=replace(PRICES, witness=None), business=COSTS)[2]
+    decision = decided(prices=replace(PRICES, switch=None), business=COSTS)[2]
     gains = [bool(each.worth.net_gain) for each in decision.changes]
-    assert gains == [True, True, True, False]
+    assert gains == [True, False, True, True]
     assert decision.designs[DESIGN].worth.net_gain is decision.recommendation is None
 
 
@@ -182,7 +182,14 @@ def test_peak_that_no_run_assessed_leaves_the_choice_to_the_other_targets(monkey
     designs, said = choose(peak_per_s=1, **others)
     assert designs == choose(**others)[0] != ()
     assert "peak capacity" in said[-1].en
-    assert choose(peak_per_s=1)[1][0].en == "No design has been shown to meet every target."
+    assert choose(peak_per_s=1)[0] == (OLD, DESIGN)
+
+
+def test_price_per_hour_is_the_price_over_the_downtime_that_it_saves(decided):
+    worth = decided(prices=PRICES)[2].designs[DESIGN].worth
+    assert worth.price_per_hour.value == pytest.approx(
+        3_200_000 * 3600 / worth.saved_downtime_s.value
+    )
 
 
 def test_gains_are_counted_from_the_named_old_system(decided):
