@@ -14,7 +14,7 @@ from rich.text import Text
 
 from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
-from deploy.operations.outage_text import tell
+from deploy.operations.outage_text import DRILL, tell
 from deploy.state import COMMAND
 from loadtest.checkers import Finding, Verdict
 from loadtest.evidence.customers import Impact
@@ -179,7 +179,7 @@ def _print_table(console: Console, table: latency_text.Table) -> None:
 
 
 def show(console: Console, result: DrillResult) -> None:
-    """Print a drill's details, its main figures, the next command, and last its verdict."""
+    """Print a drill's details, its main figures, the next command, its outages and its verdict."""
     verdict = result.verdict
     console.print()
     if is_verbose():
@@ -209,6 +209,8 @@ def show(console: Console, result: DrillResult) -> None:
         console.print(Text(f"{label}: {result.folder / WRONG_PAYMENTS}"), soft_wrap=True)
     console.print(_describe_next_step("latest"), soft_wrap=True)
     print_claims(console, verdict.claims, verdict.warnings)
+    if story := [tr(*paragraph) for paragraph in tell(verdict.outage_account, actor=DRILL)]:
+        console.print(Text("\n".join(["", *story])), soft_wrap=True)
     if verdict.course.carried:
         console.print()
         _print_table(console, capacity_table(verdict.course.carried))

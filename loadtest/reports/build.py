@@ -18,9 +18,9 @@ from loadtest.checkers import Harm, count_harm
 from loadtest.client.history import SETTLED, History, Result
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.verdict.measurement import find_conditions
+from loadtest.drills.verdict.outages import measure_outages
 from loadtest.drills.verdict.record import DrillEvidence
 from loadtest.drills.verdict.result import DrillVerdict, Row, with_claims
-from loadtest.evidence.cluster_events import with_measured_downtime
 from loadtest.evidence.customers import list_waits
 from loadtest.evidence.downtime import DowntimeEnd, ended_by
 from loadtest.evidence.events import (
@@ -39,7 +39,6 @@ from loadtest.evidence.losses import explain, list_commands
 from loadtest.evidence.metrics import Figures, acknowledgements, payments_of, quantile
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.replay.row_index import break_down_run
-from loadtest.reports.drill_outages import account_for_drill
 from loadtest.reports.latency_plot import plot_latency
 from loadtest.reports.marks import add_marks, list_examples, place_plots
 from loadtest.reports.model import (
@@ -339,13 +338,11 @@ def _build_timeline(
 
 
 def _build_account(evidence: DrillEvidence) -> OutageAccount | None:
-    figures, topology = evidence.verdict.figures, evidence.cluster
-    if figures is None or topology is None or topology.postgres:
-        return None
-    logged = (each for each in evidence.process_logs if each.at_ms <= figures.stopped_ms)
-    steps = faults(evidence.events)
-    account = account_for_drill(logged, steps, topology, figures.began_ms, figures.stopped_ms)
-    return with_measured_downtime(account, evidence.history, figures)
+    """Return the verdict's outages, or derive them if the evidence is too old to have them."""
+    verdict = evidence.verdict
+    return verdict.outage_account or measure_outages(
+        evidence.process_logs, evidence.events, evidence.cluster, evidence.history, verdict.figures
+    )
 
 
 def _mark(timeline: Timeline, evidence: DrillEvidence, figures: Figures) -> Timeline:

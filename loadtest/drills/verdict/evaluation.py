@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from loadtest.client.history import History
 from loadtest.client.history_file import HistoryError
 from loadtest.drills.control import survey
 from loadtest.drills.definition.drill import Thresholds
@@ -16,18 +17,20 @@ from loadtest.drills.verdict import result as verdict
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.halts import Halts, find_halts
 from loadtest.drills.verdict.measurement import RecordedDrill
+from loadtest.drills.verdict.outages import measure_outages
 from loadtest.drills.verdict.record import (
     log_path,
     read_events,
     read_history,
     read_process_logs,
+    read_topology,
     read_verdict,
 )
 from loadtest.drills.verdict.result import DrillVerdict, RunSummary, summarise_events
 from loadtest.evidence import bundle, latency, metrics
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.errors import count_errors, warn_of_lasting_errors
-from loadtest.evidence.events import AnyEvent
+from loadtest.evidence.events import AnyEvent, Entry
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.losses import list_commands
 from loadtest.evidence.metrics import NothingMeasured
@@ -61,17 +64,19 @@ def evaluate_folder(
         summary = replace(summary, services=survey.min_services_available(folder))
         target = bundle.read_target(folder)
         evidence = bundle.read(folder)
+        process_logs = read_process_logs(folder, evidence.history)
         halts = None
         if rules.checks_halts and target.has_node_logs:
             nodes = bundle.read_json(folder / bundle.REPLICAS, bundle.Replicas).states
             unlogged = [name for name in nodes if not log_path(folder, name).exists()]
-            halts = find_halts(logged, read_process_logs(folder, evidence.history), unlogged)
+            halts = find_halts(logged, process_logs, unlogged)
         evaluated = evaluate_evidence(
             thresholds, summary, evidence, evidence_format, logged, halts, target
         )
     except (EvidenceError, HistoryError, NothingMeasured) as problem:
         summary = replace(summary, unplayed=summary.unplayed or str(problem))
         return _evaluate_incomplete(folder, thresholds, summary, evidence_format, logged)
+    evaluated = _with_outages(evaluated, folder, process_logs, logged, evidence.history)
     if not rules.needs_payments or evaluated.figures is None:
         return evaluated
     payments, stopped_ms = metrics.payments_of(evidence.history), evaluated.figures.stopped_ms
@@ -81,6 +86,21 @@ def evaluate_folder(
         latencies=tuple(latency.around_faults(payments, logged, stopped_ms)),
         latency_breakdown=break_down_run(folder, evidence.history, began_ms, summary.steady_ms),
     )
+
+
+def _with_outages(
+    judged: DrillVerdict,
+    folder: Path,
+    process_logs: Sequence[Entry],
+    logged: Sequence[AnyEvent],
+    history: History,
+) -> DrillVerdict:
+    try:
+        topology = read_topology(folder)
+    except EvidenceError:  # a user's own system has none, and no verdict depends on the file
+        return judged
+    account = measure_outages(process_logs, logged, topology, history, judged.figures)
+    return replace(judged, outage_account=account)
 
 
 def _evaluate_incomplete(
@@ -96,13 +116,15 @@ def _evaluate_incomplete(
     judged = unmeasured = verdict.compute_verdict(thresholds, known, evidence_format)
     with suppress(EvidenceError, NothingMeasured):
         if rules.checks_halts and (history := read_history(folder)).headers:
-            halts = find_halts(logged, read_process_logs(folder, history))
+            process_logs = read_process_logs(folder, history)
+            halts = find_halts(logged, process_logs)
             judged = verdict.compute_verdict(
                 thresholds, replace(known, halts=halts), evidence_format
             )
             if rules.is_unified and judged.ruling is not Ruling.FAIL:
                 evidence = Evidence(history, (), (), acquirers=bundle.list_acquirers(folder))
                 judged = evaluate_evidence(thresholds, summary, evidence, evidence_format, logged)
+                judged = _with_outages(judged, folder, process_logs, logged, history)
     chosen = judged if judged.ruling is Ruling.FAIL else unmeasured
     with suppress(EvidenceError):
         target = bundle.read_target(folder)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
+from deploy.operations.outages import OutageAccount
 from loadtest.checkers import Finding
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
@@ -80,6 +81,8 @@ class DrillVerdict:
     size: ServerSize | None = None
     paused_ms: float = 0.0
     """The part of the downtime in which the generator stood still, if that is most of it."""
+    outage_account: OutageAccount | None = None
+    """The outages of a Kessai cluster, which decide nothing. Evidence before format 11 has none."""
 
     @property
     def situation_rows(self) -> tuple[SituationResult, ...]:

@@ -1,0 +1,103 @@
+"""A drill's outages are explained by the faults that it injected, and told alike everywhere."""
+
+import json
+
+import pytest
+from rich.console import Console
+
+from deploy.operations.outage_text import DRILL, tell
+from deploy.topology import DEFAULT, find, load
+from loadtest.cli.drill.execution import runs_as_json
+from loadtest.cli.output import show
+from loadtest.drills.runner import DrillResult
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.outages import account_for_drill
+from loadtest.drills.verdict.verify import verify
+from loadtest.evidence.events import Entry, Healed, Injected, RateChanged
+from loadtest.reports import page
+from loadtest.reports.build import build
+from loadtest.reports.compare import compare
+from tests.deploy.operations.invented_events import event, site_loss
+from tests.loadtest import sample_drill
+from tests.loadtest.invented_runs import judge_drill, sales
+
+
+def story_of(steps, events):
+    logged = [Entry(each.at_ms, each.kind, facts=each.facts, node=each.source) for each in events]
+    account = account_for_drill(logged, steps, load(DEFAULT), 1000, 20_000)
+    return [paragraph.en for paragraph in tell(account, actor=DRILL)]
+
+
+def fault(from_ms, until_ms, kind, target):
+    return [Injected(1, kind, (target,), at_ms=from_ms), Healed(1, target, at_ms=until_ms)]
+
+
+@pytest.mark.parametrize(
+    ("steps", "cause"),
+    [
+        (fault(4000, 9000, "kill", "site:a"), "the drill killed all of site a"),
+        (fault(4000, 9000, "cut", "between-sites"), '"cut" into between-sites'),
+        (fault(2000, 3000, "cut", "between-sites"), "do not record the cause"),
+        (fault(4000, 9000, "kill", "b3"), "do not record the cause"),
+        ([RateChanged(50, at_ms=4000)], "do not record the cause"),
+        (
+            [Injected(1, "kill", ("a1", "a2"), at_ms=2000), Healed(1, "a2", at_ms=3000)],
+            "the drill killed a1",
+        ),
+    ],
+)
+def test_only_a_fault_that_was_in_force_on_the_leader_or_its_links_is_a_cause(steps, cause):
+    events = [event(0, "a1", "serving"), *site_loss(4000, 4700, "a1", "b1")]
+    assert cause in story_of(steps, events)[0]
+
+
+def test_drill_without_logs_has_no_story():
+    assert story_of(fault(4000, 9000, "kill", "site:a"), []) == []
+
+
+def print_ending(result):
+    console = Console(width=200, color_system=None)
+    with console.capture() as captured:
+        show(console, result)
+    return [line for line in captured.get().splitlines() if line]
+
+
+@pytest.fixture
+def evidence(tmp_path):
+    """The sample drill, whose topology is recorded before its verdict, as the runner does it."""
+    drill = sample_drill.DRILL
+    folder = sample_drill.write_unsealed(tmp_path / "run")
+    record.begin(folder, drill, drill.changed(find(drill.topology)))
+    sample_drill.seal(folder)
+    return record.read(folder)
+
+
+def test_terminal_tells_the_outages_of_the_page_once_above_the_conclusion(evidence):
+    report = build(evidence)
+    story = [paragraph.en for paragraph in tell(report.outage_account, actor=DRILL)]
+    *lines, _ = print_ending(DrillResult(evidence.verdict, evidence.folder))
+    assert "the drill killed a1" in story[0]
+    assert story[0] in page.html(compare([report]))
+    assert lines[-len(story) :] == story
+    assert lines.count(story[0]) == 1
+
+
+def test_terminal_adds_nothing_without_an_outage(tmp_path):
+    *_, next_step, _ = print_ending(DrillResult(judge_drill(sales()), tmp_path))
+    assert "report latest" in next_step
+
+
+def test_result_and_report_have_the_account_under_the_key_of_a_load_test(evidence):
+    result = DrillResult(evidence.verdict, evidence.folder)
+    (run,) = json.loads(runs_as_json(evidence.drill, [result], evidence.verdict.ruling))["runs"]
+    (line,) = json.loads(page.document(compare([build(evidence)])))["comparison"]["lines"]
+    (report,) = line["cells"][0]["reports"]
+    assert len(run["outage_account"]["outages"]) == 1
+    assert run["outage_account"] == report["outage_account"]
+
+
+def test_verdict_without_an_account_still_verifies_and_its_page_has_one(evidence, drill_evidence):
+    earlier = record.read(drill_evidence)
+    assert earlier.verdict.outage_account is None
+    assert not verify(drill_evidence).differences
+    assert build(earlier).outage_account == evidence.verdict.outage_account
