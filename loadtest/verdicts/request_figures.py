@@ -196,7 +196,8 @@ def sum_rates(by_type: ByType, figures: Figures) -> tuple[float, float]:
     unsent_per_s = _to_rate(figures.unsent, figures.stopped_ms - figures.began_ms)
     parts = by_type.values()
     offered_per_s = math.fsum(part.offered_per_s for part in parts) + unsent_per_s
-    return offered_per_s, math.fsum(part.served_per_s for part in parts)
+    # Late responses to the warm-up's requests must not make it "served 298 of the 297".
+    return offered_per_s, min(offered_per_s, math.fsum(part.served_per_s for part in parts))
 
 
 def measure_over_time(

@@ -1,5 +1,7 @@
 """A drill states its rate and its limits as a load test does."""
 
+from dataclasses import replace
+
 import pytest
 
 from loadtest.client.history import Result, Unsent
@@ -22,6 +24,12 @@ def test_conclusion_gives_the_served_and_the_offered_rate(requests, extra, serve
     conclusion = describe_verdict(judge_drill(requests, extra=extra))
     assert f"served {served} of the 10.0 requests/s" in conclusion.en
     assert f"10.0 件の要求のうち {served} 件" in conclusion.ja
+
+
+def test_backlog_of_the_warm_up_does_not_raise_the_served_rate_above_the_offered():
+    verdict = judge_drill(sales())
+    by_type = {name: replace(each, served_per_s=10.4) for name, each in verdict.by_type.items()}
+    assert "served 10.0 of the 10.0" in describe_verdict(replace(verdict, by_type=by_type)).en
 
 
 @pytest.mark.soak(ci=True)
