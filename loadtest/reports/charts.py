@@ -11,6 +11,7 @@ from typing import Final
 from deploy.bilingual import BilingualText, same
 from loadtest.evidence.events import OPERATION
 from loadtest.evidence.plots import Plot, PlotLine
+from loadtest.reports.latency_plot import join_points
 from loadtest.reports.model import LeaderTerm, SecondMetrics, Span, Timeline
 from loadtest.reports.words import fault_label, filled, word
 
@@ -79,8 +80,8 @@ class Chart:
 
     def __init__(self, timeline: Timeline) -> None:
         seconds = timeline.scaled_to or timeline.seconds
-        self._length_s = max(timeline.length_s, 1.0)
-        self.step_s = round_step(self._length_s / 10.0)
+        self.length_s = max(timeline.length_s, 1.0)
+        self.step_s = round_step(self.length_s / 10.0)
         most = max(
             [each.settled for each in seconds] + [timeline.meant, timeline.scaled_to_rate, 1.0]
         )
@@ -100,7 +101,7 @@ class Chart:
 
     def x(self, at_s: float | None) -> float:
         """Convert a time to an x coordinate within the chart; None gives the right edge."""
-        share = 1.0 if at_s is None else min(max(at_s / self._length_s, 0.0), 1.0)
+        share = 1.0 if at_s is None else min(max(at_s / self.length_s, 0.0), 1.0)
         return round(LEFT + (RIGHT - LEFT) * share, 2)
 
     def rate(self, per_second: float) -> float:
@@ -124,13 +125,26 @@ class Chart:
                 parts.append(f"M{' L'.join(points)}" + (" h0.01" if len(points) == 1 else ""))
         return " ".join(parts)
 
+    def list_seconds(self, seconds: tuple[SecondMetrics, ...], name: str, value_format: str) -> str:
+        """Return one figure of each second for pointer.js."""
+        return join_points(
+            ((each.at_s + 0.5, getattr(each, name)) for each in seconds), value_format
+        )
+
+    def list_samples(self, line: PlotLine) -> str:
+        """Return the samples of a Prometheus series that the chart shows, for pointer.js."""
+        shown = (
+            (round(at_s, 1), value) for at_s, value in line.points if 0 <= at_s <= self.length_s
+        )
+        return join_points(shown, "{:,.6g}")
+
     def series(self, frame: PlotFrame, line: PlotLine) -> str:
         """Return the SVG path of a Prometheus series, with a gap wherever it has no samples."""
         step_s = min((b[0] - a[0] for a, b in pairwise(line.points)), default=0.0)
         is_sparse = len(line.points) <= _MAX_DOTS
         parts, last_s = [], -math.inf
         for at_s, value in line.points:
-            if 0 <= at_s <= self._length_s:
+            if 0 <= at_s <= self.length_s:
                 point = f"{self.x(at_s)} {frame.y(value)}"
                 parts.append(f"L{point}" if at_s - last_s < 1.5 * step_s else f"M{point}h0")
                 if is_sparse:

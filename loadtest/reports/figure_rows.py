@@ -13,6 +13,7 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.reports.words import filled, join_words
 from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.harms import count_harms
+from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.text import format_checked_value, format_limit, label_check
 
 if TYPE_CHECKING:
@@ -70,4 +71,9 @@ def to_row(result: LoadResult, check: MeasuredCheck) -> FigureRow:
     if check.status is Status.DELAYED:
         value = filled("delay_explains", value)
     label = join_words(harms, " and ") if harms else label_check(check)
+    if check.metric is Metric.SERVED_SHARE and result.peak:
+        # The rate of a replay's workload is its mean. That of any other is its peak.
+        is_replay = result.workload.profile == "replay"
+        peak_per_s = result.peak.offered_per_s if is_replay else result.workload.rate
+        label = filled("rate_with_peak", label, round(peak_per_s, 2))
     return FigureRow(label, value, format_limit(check), check.status.ruling)

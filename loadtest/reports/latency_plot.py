@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from loadtest.client.history import History, Result, ResultRecord
 from loadtest.reports.replayed_file import FileClock, find_file_clock
@@ -28,13 +28,23 @@ _LABEL_PERCENT: Final = 4.0
 _FAILURES: Final = frozenset({Result.REFUSED, Result.UNKNOWN, Result.REVERSED})
 
 
+class PlotColumn(NamedTuple):
+    """The requests that were due in one column of the plot. Columns are numbered from 0."""
+
+    number: int
+    requests: int
+    failed: int
+    slowest_ms: float
+
+
 @dataclass(frozen=True, slots=True)
 class LatencyPlot:
     """Requests by scheduled start and latency. `rows` has one mark per cell, from the top left.
 
     The columns divide `length_s` evenly. The rows divide the latencies from 10 ** `min_exponent` to
     10 ** `max_exponent` milliseconds logarithmically. A cell with a failed request is `FAILED`.
-    `scaled_to` has the exponents of an axis that is shared with another run.
+    `scaled_to` has the exponents of an axis that is shared with another run. `columns` has those
+    with requests, but is empty in the plot that a load test sealed before evidence format 11.
     """
 
     requests: int
@@ -44,14 +54,34 @@ class LatencyPlot:
     rows: tuple[str, ...]
     file_clock: FileClock | None = None
     scaled_to: tuple[int, int] | None = None
+    columns: tuple[PlotColumn, ...] = ()
+
+    @property
+    def column_s(self) -> float:
+        """The time that one column covers."""
+        return self.length_s / COLUMNS
+
+    def list_points(self, field: str, value_format: str) -> str:
+        """Return a field of each column for pointer.js, as in "0.5=20 ms|"."""
+        width_s = self.column_s
+        digits = max(0, math.ceil(-math.log10(width_s)))  # enough to tell two columns apart
+        points = [
+            (round((column.number + 0.5) * width_s, digits), getattr(column, field))
+            for column in self.columns
+        ]
+        return join_points(points, value_format)
 
     def path(self, mark: str) -> str:
         """Return the SVG path for the latency scatter plot's points of the kind `mark`."""
-        return "".join(
-            f"M{run.start()} {number}h{len(run[0]) - 1}"
-            for number, row in enumerate(self.rows)
-            for run in re.finditer(f"{mark}+", row)
-        )
+        parts = []
+        for number, row in enumerate(self.rows):
+            pen = None
+            for run in re.finditer(f"{mark}+", row):
+                # A relative move is shorter, which matters in a plot of scattered points.
+                move = f"M{run.start()} {number}" if pen is None else f"m{run.start() - pen} 0"
+                parts.append(f"{move}h{len(run[0]) - 1}")
+                pen = run.end() - 1
+        return "".join(parts)
 
     def x_percent(self, at_s: float | None) -> float:
         """Convert a time to a horizontal position in percent; None gives the right edge."""
@@ -84,6 +114,15 @@ class LatencyPlot:
     @property
     def _axis(self) -> tuple[int, int]:
         return self.scaled_to or (self.min_exponent, self.max_exponent)
+
+
+def join_points(points: Iterable[tuple[float, float | None]], value_format: str) -> str:
+    """Return positions and their displayed values for pointer.js, without those that are None."""
+    return "|".join(
+        f"{position:.10g}={value_format.format(value)}"
+        for position, value in points
+        if value is not None
+    )
 
 
 def percent_of(length: float, position: float | None) -> float:
@@ -136,7 +175,25 @@ def plot_latency(
         "".join(marks.get((row, column), EMPTY) for column in range(COLUMNS)) for row in range(ROWS)
     )
     clock = find_file_clock(folder, history, began_ms) if folder else None
-    return LatencyPlot(counts.total(), length_ms / 1000, bottom, top, rows, clock)
+    columns = _sum_columns(stored, length_ms)
+    return LatencyPlot(counts.total(), length_ms / 1000, bottom, top, rows, clock, columns=columns)
+
+
+def _sum_columns(
+    points: Iterable[tuple[float, float, bool]], length_ms: float
+) -> tuple[PlotColumn, ...]:
+    requests, failures, exponents = [0] * COLUMNS, [0] * COLUMNS, [0.0] * COLUMNS
+    for at_ms, exponent, failed in points:
+        number = min(COLUMNS - 1, int(COLUMNS * at_ms / length_ms))
+        requests[number] += 1
+        if failed:
+            failures[number] += 1
+        exponents[number] = max(exponents[number], exponent)
+    return tuple(
+        PlotColumn(number, count, failures[number], round(10 ** exponents[number], 3))
+        for number, count in enumerate(requests)
+        if count
+    )
 
 
 def _last_results(history: History) -> Iterator[ResultRecord]:

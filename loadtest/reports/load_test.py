@@ -41,6 +41,7 @@ from loadtest.reports.load_text import (
     conclude_load_test,
     describe_health,
     describe_slowest,
+    describe_workload,
     inconclusive_reason,
 )
 from loadtest.reports.model import Timeline
@@ -156,6 +157,8 @@ def write(report: LoadTestReport, out: Path) -> None:
         report=report,
         is_altered=bool(report.altered),
         title="live_title" if report.criteria.is_live_demo else "load_report",
+        about=describe_workload(result),
+        clock=TableClock.of(report.criteria.profile),
         health=describe_health(result) if result.cluster else None,
         story=tell(result.outage_account),
         lanes=_lay_out_lanes(result),

@@ -56,6 +56,16 @@ def conclude_load_test(result: LoadResult) -> BilingualText:
     return paragraph([conclude(facts, result.errors), rate])
 
 
+def describe_workload(result: LoadResult) -> BilingualText:
+    """Return the subtitle of a load test's page: its profile, requests, duration and terminals."""
+    workload = result.workload
+    duration_s = (result.figures.stopped_ms - result.figures.began_ms) / 1000
+    sizes = result.requests, duration_s, workload.terminals
+    if workload.profile == "table":  # the user gave a file, and has never seen this name
+        return filled("load_about_table", round(workload.rate, 2), *sizes)
+    return filled("load_about", workload.profile, *sizes)
+
+
 def describe_health(result: LoadResult) -> BilingualText:
     """Say in a clause how the cluster fared: by its outages or, without any, by its alarms."""
     assert result.cluster

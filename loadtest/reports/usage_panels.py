@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from deploy.bilingual import BilingualText, same
 from loadtest.reports.charts import round_step
-from loadtest.reports.latency_plot import list_decades
+from loadtest.reports.latency_plot import join_points, list_decades
 from loadtest.reports.usage_plot import Series, UsagePlot
 from loadtest.reports.words import filled, word
 
@@ -73,10 +73,8 @@ class Panel:
 
     def list_points(self, line: Line) -> str:
         """Return a line's positions and displayed values for pointer.js, as in "0.5=20 ms|"."""
-        return "|".join(
-            f"{round(position, 1):g}={self.value_format.format(value)}"
-            for position, value in line.series
-        )
+        points = ((round(position, 1), value) for position, value in line.series)
+        return join_points(points, self.value_format)
 
     def _share_of_height(self, value: float, top: float) -> float:
         if self.decades is None:

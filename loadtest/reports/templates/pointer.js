@@ -1,48 +1,69 @@
-// Shows a line chart's values at the point that is nearest to the pointer.
+// Shows a chart's values at the point that is nearest to the pointer.
+//
+// A chart is an element with `data-length`, around one picture and a `data-points` item for each line.
+// If the picture has several plots, `data-area` names each plot's rectangle and the list of its items.
 (function () {
   "use strict";
-  function labelPosition(figure, position) {
-    const elapsed = position.toLocaleString("en") + figure.dataset.unit;
-    if (!figure.dataset.clock) return elapsed;
-    const [start, speed] = figure.dataset.clock.split(" ").map(Number);
+  function labelPosition(chart, position) {
+    const elapsed = position.toLocaleString("en") + chart.dataset.unit;
+    if (!chart.dataset.clock) return elapsed;
+    const [start, speed] = chart.dataset.clock.split(" ").map(Number);
     return `${new Date(1000 * (start + position * speed)).toISOString().slice(11, 19)} (${elapsed})`;
   }
-  for (const figure of document.querySelectorAll("figure[data-length]")) {
-    const plot = figure.querySelector(":scope > svg");
-    const length = Number(figure.dataset.length);
-    const lines = Array.from(figure.querySelectorAll("[data-points]"), function (item) {
-      const points = item.dataset.points.split("|").map((point) => point.split("="));
+  function readPlot(area, list) {
+    const lines = Array.from(list.querySelectorAll("[data-points]"), function (item) {
+      const points = item.dataset.points.split("|").filter(Boolean).map((point) => point.split("="));
       return { item, values: new Map(points.map(([position, value]) => [Number(position), value])) };
     });
-    const positions = lines.flatMap((line) => Array.from(line.values.keys()));
+    return { area, lines, positions: lines.flatMap((line) => Array.from(line.values.keys())) };
+  }
+  function isUnder(area, event) {
+    const box = area.getBoundingClientRect();
+    return box.top <= event.clientY && event.clientY <= box.bottom;
+  }
+  for (const chart of document.querySelectorAll("[data-length]")) {
+    const picture = chart.querySelector(":scope > svg");
+    const length = Number(chart.dataset.length);
+    const plots = Array.from(picture.querySelectorAll("[data-area]"), (area) =>
+      readPlot(area, chart.querySelector(`ul[data-area="${area.dataset.area}"]`)),
+    );
+    if (!plots.length) plots.push(readPlot(picture, chart));
     const readout = document.createElement("div");
     readout.className = "readout";
     readout.hidden = true;
-    figure.append(readout);
+    chart.append(readout);
     function show(event) {
-      const box = plot.getBoundingClientRect();
-      const frame = figure.getBoundingClientRect();
+      const plot = plots.find((each) => each.positions.length && isUnder(each.area, event));
+      readout.hidden = !plot;
+      if (!plot) return;
+      const box = plot.area.getBoundingClientRect();
+      const frame = chart.getBoundingClientRect();
       const pointed = (length * (event.clientX - box.left)) / box.width;
-      const nearest = positions.reduce((a, b) => (Math.abs(b - pointed) < Math.abs(a - pointed) ? b : a));
+      const nearest = plot.positions.reduce((a, b) => (Math.abs(b - pointed) < Math.abs(a - pointed) ? b : a));
+      const x = box.left + (box.width * nearest) / length;
+      // On a narrow screen, a figure shows only a part of its chart.
+      const visible = chart.closest("figure").getBoundingClientRect();
       const values = document.createElement("div");
-      values.className = nearest > length / 2 ? "legend before" : "legend";
-      values.append(labelPosition(figure, nearest));
-      for (const line of lines) {
+      values.className = x > visible.left + visible.width / 2 ? "legend before" : "legend";
+      values.append(labelPosition(chart, nearest));
+      for (const line of plot.lines) {
         const row = document.createElement("div");
-        row.append(line.item.querySelector("svg").cloneNode(true), line.item.querySelector(".name").cloneNode(true));
+        for (const part of line.item.querySelectorAll("svg, .name")) row.append(part.cloneNode(true));
         row.append(`: ${line.values.get(nearest) ?? "–"}`);
         values.append(row);
       }
       readout.replaceChildren(values);
-      readout.style.left = `${box.left - frame.left + (box.width * nearest) / length}px`;
+      readout.style.left = `${x - frame.left}px`;
       readout.style.top = `${box.top - frame.top}px`;
       readout.style.height = `${box.height}px`;
-      readout.hidden = false;
+      const shown = values.getBoundingClientRect();
+      const shift = Math.max(visible.left - shown.left, Math.min(0, visible.right - shown.right));
+      values.style.translate = `${shift}px`;
     }
-    plot.addEventListener("pointermove", show);
-    plot.addEventListener("pointerdown", show);
-    plot.addEventListener("pointerleave", function (event) {
-      readout.hidden = event.pointerType !== "touch";  // a finger leaves as soon as it is lifted
+    picture.addEventListener("pointermove", show);
+    picture.addEventListener("pointerdown", show);
+    picture.addEventListener("pointerleave", function (event) {
+      if (event.pointerType !== "touch") readout.hidden = true;  // a finger leaves as soon as it is lifted
     });
   }
 })();

@@ -17,7 +17,15 @@ from loadtest.evidence.breakdown import break_down
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
-from loadtest.reports.latency_plot import COLUMNS, EMPTY, FAILED, ROWS, LatencyPlot, plot_latency
+from loadtest.reports.latency_plot import (
+    COLUMNS,
+    EMPTY,
+    FAILED,
+    ROWS,
+    LatencyPlot,
+    PlotColumn,
+    plot_latency,
+)
 from tests.loadtest import sample_drill
 from tests.loadtest.timed_history import timed_history
 
@@ -63,7 +71,7 @@ def test_empty_request_history_has_no_latency_plot():
 @pytest.mark.soak(ci=True)
 def test_drill_report_marks_its_fault_in_the_plot(drill_report):
     plot = drill_report.latency_plot
-    figure = render(drill_report).partition('<figure class="scatter">')[2].partition("</figure>")[0]
+    figure = render(drill_report).partition('<figure class="scatter" ')[2].partition("</figure>")[0]
     assert f'<line x1="{plot.x_percent(sample_drill.KILLED_MS / 1000)}%"' in figure
     assert "a1" in figure
     assert plot.path("1") in figure
@@ -78,6 +86,8 @@ def test_keys_and_node_names_are_html_escaped(drill_report):
 
 def test_report_page_size_is_bounded_for_the_least_compressible_latency_plot(drill_report):
     plot = LatencyPlot(10**9, 60.0, 0, 4, ("12" * (COLUMNS // 2),) * ROWS)
+    full = tuple(PlotColumn(number, 10**6, 10**6, 9999.0) for number in range(COLUMNS))
+    plot = replace(plot, columns=full)
     assert len(render(drill_report, latency_plot=plot).encode()) < PAGE_BYTES_MAX
 
 
@@ -117,3 +127,21 @@ def test_report_of_older_load_test_evidence_shows_stage_timings_as_not_reported(
     assert report["latency_breakdown"]["overall"]["stages_ms"]["commit"] is None
     assert report["latency_plot"]["requests"] == report["result"]["requests"]
     assert CliRunner().invoke(report_command, [str(folder)] * 2).exit_code == 2
+
+
+def test_path_draws_each_run_of_cells_where_its_row_has_it():
+    plot = LatencyPlot(6, 1.0, 0, 1, (".11..1.1", "..1"))
+    assert plot.path("1") == "M1 0h1m3 0h0m2 0h0M2 1h0"
+
+
+def test_column_has_the_count_the_failures_and_the_exact_latency_of_its_slowest_request():
+    odd = {2500: {"network_ms": 310}, 4000: {"network_ms": 96, "result": Result.REFUSED}}
+    history = timed_history(rate=1000, terminals=999, change=odd.get)
+    plot = plot_latency(history, 1000.0, 6000.0)
+    slowest = max(plot.columns, key=lambda column: column.slowest_ms)
+    assert slowest.number == COLUMNS // 2
+    assert slowest.slowest_ms == pytest.approx(
+        max(e.heard_ms - e.intended_ms for e in history.heard)
+    )
+    assert sum(column.requests for column in plot.columns) == 5000
+    assert [column.number for column in plot.columns if column.failed] == [COLUMNS * 4 // 5]

@@ -8,12 +8,13 @@ from loadtest.load.rate_table import read_rate_table
 from loadtest.load.schedule import CATALOGUE
 from loadtest.load.table_clock import TableClock
 from loadtest.reports import load_test
+from loadtest.reports.figure_rows import list_load_rows
 from loadtest.reports.load_charts import chart_over_time
 from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.peak import LoadPeak
 from loadtest.verdicts.request_figures import LoadInterval
 from tests.deploy.web.pages import browser
-from tests.loadtest.invented_runs import judge_load, sales
+from tests.loadtest.invented_runs import WORKLOAD, judge_load, sales
 
 
 def read_table(folder, rows):
@@ -30,14 +31,40 @@ def test_page_of_a_table_shows_its_hours_and_the_values_under_the_pointer(tmp_pa
     load_test.write(load_test.read(tmp_path / "run"), tmp_path / "report.html")
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "At the peak (12:00–13:00)" in page
-    assert ">10:00</text>" in page
+    assert page.count(">10:00</text>") == page.count('<figure class="scatter')
     with browser() as chromium:
         tab = chromium.new_page()
         tab.goto((tmp_path / "report.html").as_uri())
         tab.locator("figure.course > svg").first.hover(position={"x": 1, "y": 20})
         readout = tab.locator(".readout:visible").inner_text()
+        tab.locator("figure.scatter:not(.course) > svg").first.hover(position={"x": 1, "y": 20})
+        scatter_readout = tab.locator(".readout:visible").inner_text()
     assert "09:15:00" in readout
     assert "served: 10" in readout
+    assert scatter_readout.startswith("09:0")
+
+
+@pytest.mark.parametrize(
+    ("name", "rate", "subtitle", "row"),
+    [
+        ("table", 12, "A rate table with a peak of 12 requests/s", "(peak of 12/s)"),
+        ("burst", 12, "Profile “burst”", "(peak of 12/s)"),
+        ("replay", 7, "Profile “replay”", "(peak of 10/s)"),
+    ],
+)
+def test_subtitle_and_requested_rate_name_the_peak(tmp_path, name, rate, subtitle, row):
+    profile = read_table(tmp_path, "9:00,5\n12:00,10\n13:00,5\n14:00,0\n")
+    workload = replace(WORKLOAD, profile=name, rate=rate)
+    judge_load(tmp_path / "run", sales(), profile=profile, workload=workload, exact_rate=True)
+    load_test.write(load_test.read(tmp_path / "run"), tmp_path / "report.html")
+    page = (tmp_path / "report.html").read_text(encoding="utf-8")
+    assert subtitle in page
+    assert f"Requested rate {row}" in page
+
+
+def test_requested_rate_of_a_steady_load_names_no_peak(tmp_path):
+    rows = list_load_rows(judge_load(tmp_path, sales(), exact_rate=True))
+    assert "requested rate" in [row.label.en for row in rows]
 
 
 def test_table_of_elapsed_times_has_no_clock(tmp_path):
