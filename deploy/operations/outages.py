@@ -31,6 +31,12 @@ _STOPPING_ACTIONS: Final = ("kill", "freeze", "stop", "halt")
 _TRANSFER_MS: Final = 10_000
 """A leader abandons a transfer well within this time, so an older one explains nothing."""
 
+_EFFECT_MS: Final = 15_000
+"""A command takes effect within this time, including a site's grace period."""
+
+_CLOCKS_MS: Final = 3_000
+"""A cause can be dated this long after its outage began, by another clock or once it is done."""
+
 _MIN_WITNESSES: Final = 2
 """A single coordinator that cannot reach the active site may itself be cut off."""
 
@@ -228,7 +234,8 @@ def _list_outages(
                 term.leader = str(failover.facts["previous"])
             if term.leader:
                 yield _explain(term, sites, event.source, event.at_ms, failover)
-            term = _Term(event.source, event.at_ms, term.down)
+            pending = _list_pending(term, event.source)
+            term = _Term(event.source, event.at_ms, term.down, faults=pending)
         elif _resumes(term, sites, event):
             yield _explain(term, sites, term.leader, event.at_ms, None)
             term = _Term(term.leader, event.at_ms, term.down)
@@ -239,11 +246,23 @@ def _list_outages(
         yield _explain(term, sites, "", None, None)
 
 
+def _list_pending(term: _Term, leader: str) -> list[RecordedFault]:
+    """Return the commands that stop their processes in turn, and have yet to reach `leader`."""
+    return [
+        fault
+        for fault in term.faults
+        if fault.action in ("stop", "restart")
+        and term.leader in fault.processes
+        and leader in fault.processes[fault.processes.index(term.leader) + 1 :]
+    ]
+
+
 def _find_failover(events: Sequence[EventRecord], position: int) -> EventRecord | None:
     """Return the `failover` event that a node recorded with its `serving` at `position`."""
     for later in events[position + 1 :]:
         if later.source == events[position].source and later.kind in ("failover", "serving"):
-            return later if later.kind == "failover" and "took_ms" in later.facts else None
+            has_facts = later.facts.keys() >= {"previous", "cause", "took_ms"}
+            return later if later.kind == "failover" and has_facts else None
     return None
 
 
@@ -262,7 +281,7 @@ def _add_event(term: _Term, sites: Sequence[SiteLayout], event: EventRecord) -> 
         processes = tuple(event.why.split(", "))
         # A command on a site lists only those of its processes that were still running.
         site = _find_site(term.leader, sites)
-        is_whole_site = len(processes) > 1 and set(site.processes) <= {*processes, *term.down}
+        is_whole_site = len(processes) > 1 and _is_all_of(site, processes, term.down)
         action = _ACTIONS[event.kind]
         term.faults.append(
             RecordedFault(event.at_ms, action, processes, site.name if is_whole_site else "")
@@ -271,16 +290,27 @@ def _add_event(term: _Term, sites: Sequence[SiteLayout], event: EventRecord) -> 
             term.down.update(processes)
     elif event.kind == "halted":
         term.faults.append(RecordedFault(event.at_ms, "halt", (event.source,)))
-    elif event.kind == "served":  # this coordinator takes its report back
+    elif event.kind == "served" and not _is_site_replaced(term):  # it takes its report back
         term.events = [
             each for each in term.events if (each.kind, each.source) != ("unserved", event.source)
         ]
 
 
+def _is_all_of(site: SiteLayout, processes: Iterable[str], down: Iterable[str]) -> bool:
+    """Whether `processes` are all that still ran in a site, and none of another one."""
+    return set(site.processes) - set(down) <= set(processes) <= set(site.processes)
+
+
+def _is_site_replaced(term: _Term) -> bool:
+    return bool(term.list_events("site-switch", "promotion-with-loss"))
+
+
 def _resumes(term: _Term, sites: Sequence[SiteLayout], event: EventRecord) -> bool:
     """Whether `event` shows that the same leader serves again, without an election."""
     if event.kind == "served":
-        return _is_reported_down(term, sites)
+        # By a clock that is ahead, the next leader's `serving` comes only after this event.
+        is_gone = _is_site_replaced(term) or term.leader in term.down
+        return _is_reported_down(term, sites) and not is_gone
     if event.kind == "started" and term.leader in event.why.split(", "):
         return [fault.action for fault in _list_stops(term)] == ["freeze"]
     return False
@@ -316,7 +346,12 @@ def _list_reports(term: _Term, sites: Sequence[SiteLayout]) -> list[EventRecord]
 
 
 def _date_report(unserved: EventRecord) -> int:
-    return unserved.at_ms - int(unserved.facts.get("outage_ms", 0))
+    return unserved.at_ms - _read_ms(unserved, "outage_ms")
+
+
+def _read_ms(event: EventRecord, fact: str) -> int:
+    value = event.facts.get(fact)
+    return value if isinstance(value, int) else 0
 
 
 def _find_site(node: str, sites: Sequence[SiteLayout]) -> SiteLayout:
@@ -332,16 +367,19 @@ def _explain(
 ) -> ClusterOutage:
     """Describe the outage that ended a term. `leader` served again at `ended_ms`, if any did."""
     old_site, new_site = _find_site(term.leader, sites), _find_site(leader, sites)
-    transfer, reports = _find_transfer(term, ended_ms), _list_reports(term, sites)
-    starts_ms = [_date_report(report) for report in reports if _is_reported_down(term, sites)]
+    transfer = _find_transfer(term, ended_ms)
+    is_site_down = _is_reported_down(term, sites) or _is_site_replaced(term)
+    reports = _list_reports(term, sites) if is_site_down else []
+    # The first coordinator to report may have been cut off long before.
+    starts_ms = sorted(map(_date_report, reports))[_MIN_WITNESSES - 1 :]
     if failover:  # the last contact with the old leader is more exact than a coordinator's probes
-        starts_ms = [failover.at_ms - int(failover.facts["took_ms"]), *starts_ms]
+        starts_ms = [failover.at_ms - _read_ms(failover, "took_ms"), *starts_ms]
     if transfer:
         starts_ms = [transfer.at_ms]
     began_ms = min(starts_ms or [fault.at_ms for fault in _list_stops(term)], default=None)
     if began_ms is not None and term.since_ms is not None:
         began_ms = max(began_ms, term.since_ms)
-    faults = _list_causes(term, old_site, began_ms, is_site_down=bool(reports) and not transfer)
+    faults = _list_causes(term, old_site, began_ms, transfer, is_site_down=bool(reports))
     symptom = str(failover.facts["cause"]) if failover and not transfer else ""
     for switch in term.list_events("site-switch"):
         symptom = str(switch.facts.get("cause", ""))
@@ -371,7 +409,7 @@ def _find_transfer(term: _Term, ended_ms: int | None) -> EventRecord | None:
     if ended_ms is None or has_failed or term.list_events("site-switch"):
         return None
     for event in reversed(term.list_events("handover", "switch")):
-        if "to" in event.facts:  # a refusal has none
+        if "to" in event.facts and event.source == term.leader:  # a refusal has no target
             return event if ended_ms - event.at_ms <= _TRANSFER_MS else None
     return None
 
@@ -386,13 +424,18 @@ def _classify_transfer(term: _Term, transfer: EventRecord, faults: Sequence[Reco
 
 
 def _list_causes(
-    term: _Term, site: SiteLayout, began_ms: int | None, *, is_site_down: bool
+    term: _Term,
+    site: SiteLayout,
+    began_ms: int | None,
+    transfer: EventRecord | None,
+    *,
+    is_site_down: bool,
 ) -> tuple[RecordedFault, ...]:
     """Return the faults that hit the leader or, if its whole site failed, any node there.
 
     Without those, return the faults of shared equipment that were in force.
     """
-    victims = {term.leader, *site.nodes} if is_site_down else {term.leader}
+    victims = {term.leader, *site.nodes} if is_site_down and not transfer else {term.leader}
     causes: list[RecordedFault] = []
     in_force = [
         fault
@@ -406,18 +449,41 @@ def _list_causes(
             continue  # it was the repair
         # Where a site has only one node, its loss differs from the site's by the other processes.
         parts = site.nodes if len(site.nodes) > 1 else site.processes
-        is_whole_site = set(parts) <= set(fault.processes)
+        is_whole_site = set(parts) <= set(fault.processes) <= set(site.processes)
         causes.append(replace(fault, site=site.name if is_whole_site else fault.site))
-    return tuple(causes or (fault for fault in in_force if fault.is_shared))
+    shared = [fault for fault in in_force if fault.is_shared]
+    for faults in (causes, shared):
+        if any(_could_cause(fault, term, began_ms, transfer) for fault in faults):
+            return tuple(faults)
+    return ()
+
+
+def _could_cause(
+    fault: RecordedFault, term: _Term, began_ms: int | None, transfer: EventRecord | None
+) -> bool:
+    """Whether a fault came at the right time to begin the outage.
+
+    For example, neither last week's loss of a follower nor the repair explains a power cut.
+    """
+    if began_ms is None:
+        return True
+    if fault.action == "restart":  # a rolling restart reaches the leader only after minutes
+        can_be_old = transfer is not None and transfer.facts.get("cause") != "slow"
+    else:  # a drill's other faults, such as a slow disk, can take any time
+        can_be_old = term.leader in fault.processes or fault.action not in _STOPPING_ACTIONS
+    age_ms = began_ms - fault.at_ms
+    return age_ms >= -_CLOCKS_MS and (can_be_old or age_ms <= _EFFECT_MS)
 
 
 def _find_wait(term: _Term, reports: Sequence[EventRecord], symptom: str) -> tuple[str, int]:
     """Return the deliberate wait that prolonged an outage, and its length."""
     if symptom in (FailoverCause.OPERATOR, FailoverCause.FORCED) and reports:
         return "operator", 0
-    if term.list_events("switch-proposed", "switch-blocked", "would-have-switched"):
+    was_held = term.list_events("switch-proposed", "switch-blocked", "would-have-switched")
+    is_automatic = term.list_events("site-switch") and symptom != FailoverCause.OPERATOR
+    if was_held and not is_automatic:
         return "operator", 0
-    if cooldown_ms := max((int(each.facts.get("cooldown_ms", 0)) for each in reports), default=0):
+    if cooldown_ms := max((_read_ms(each, "cooldown_ms") for each in reports), default=0):
         return "cooldown", cooldown_ms
-    patience_ms = min((int(each.facts.get("patience_ms", 0)) for each in reports), default=0)
+    patience_ms = min((_read_ms(each, "patience_ms") for each in reports), default=0)
     return ("grace", patience_ms) if patience_ms >= STALLED_MS else ("", 0)

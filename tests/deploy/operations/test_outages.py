@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from deploy.operations.outage_text import tell
 from deploy.operations.outages import RecordedFault, account_for
@@ -128,3 +129,93 @@ def test_fault_of_a_drill_is_a_cause_only_until_its_repair(repaired_ms, causes):
 def test_failover_to_a_reduced_standby_names_the_services_that_it_lacks():
     sites = SITES[0], replace(SITES[1], missing_services=("E_MONEY", "POINT"))
     assert "e-money, point" in story_of(account_of(*site_loss(1000, 1700, "a1", "b1"), sites=sites))
+
+
+def test_graceful_stop_of_a_site_explains_each_leader_that_it_reaches():
+    account = account_of(
+        command(1000, "stop", "ca, a1, a3, a2, e1"),
+        event(1100, "a1", "handover", to="a2"),
+        event(1120, "a2", "serving"),
+        *site_loss(1800, 2400, "a2", "b1"),
+    )
+    assert [[fault.site for fault in each.faults] for each in account.outages] == [["a"], ["a"]]
+
+
+@pytest.mark.parametrize(("order", "causes"), [("a1, a2", 1), ("a2, a1", 0)])
+def test_restart_explains_the_next_handover_only_if_that_leader_was_still_due(order, causes):
+    account = account_of(
+        command(1000, "restart", order),
+        *(event(1100, "a1", "handover", to="a2"), event(1120, "a2", "serving")),
+        *(event(5000, "a2", "handover", to="a1"), event(5020, "a1", "serving")),
+    )
+    assert [len(each.faults) for each in account.outages] == [1, causes]
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        [command(1000, "kill", "a3"), *site_loss(60_000, 60_700, "a1", "b1")],
+        [command(1000, "restart", "a2, a1"), *takeover(60_200, "a1", "a2", 200)],
+        [command(20_000, "stop", "a1, a2, a3"), *site_loss(1000, 30_000, "a1", "b1")],
+        [command(20_000, "restart", "a1, a2, a3"), *takeover(22_000, "a1", "a2", 21_000)],
+    ],
+    ids=["old loss of a follower", "abandoned restart", "fencing", "repair"],
+)
+def test_command_long_before_or_after_a_power_cut_is_not_its_cause(events):
+    (outage,) = account_of(*events).outages
+    assert outage.faults == ()
+
+
+def test_followers_that_are_lost_in_turn_are_both_causes():
+    kills = command(1000, "kill", "a2"), command(60_000, "kill", "a3")
+    (outage,) = account_of(*kills, *site_loss(60_100, 66_000, "a1", "b1")).outages
+    assert len(outage.faults) == 2
+
+
+def test_slow_leader_is_not_explained_by_an_abandoned_restart():
+    handover = event(60_000, "a1", "handover", to="a2", cause="slow")
+    account = account_of(command(1000, "restart", "a1"), handover, event(60_050, "a2", "serving"))
+    assert "because it was slow" in story_of(account)
+
+
+def test_command_on_both_sites_is_not_told_as_the_loss_of_one():
+    everything = "e1, e2, a1, a2, a3, b1, b2, b3, ca, cb"
+    assert f"killed {everything}." in story_of(account_of(command(1000, "kill", everything)))
+
+
+def test_old_vote_of_a_coordinator_that_is_cut_off_says_nothing_of_a_leaders_crash():
+    vote = event(6000, "cb", "unserved", site="a", outage_ms=5000, patience_ms=5000)
+    (outage,) = account_of(vote, *takeover(60_200, "a1", "a2", 200)).outages
+    assert (outage.began_ms, outage.wait) == (60_000, "")
+
+
+def test_outage_begins_when_the_second_coordinator_loses_the_site():
+    cut_off = event(1400, "cb", "unserved", site="a", outage_ms=400)
+    second = event(60_400, "cw", "unserved", site="a", outage_ms=400)
+    (outage,) = account_of(cut_off, second, event(63_000, "cw", "served")).outages
+    assert (outage.began_ms, outage.downtime_ms) == (60_000, 3000)
+
+
+def test_site_whose_clock_is_ahead_does_not_make_two_outages_of_one():
+    events = [
+        structs.replace(each, at_ms=each.at_ms + 2000) if each.source == "b1" else each
+        for each in site_loss(1000, 1700, "a1", "b1")
+    ]
+    assert [each.leader for each in account_of(*events).outages] == ["b1"]
+
+
+def test_handover_that_is_dated_after_its_takeover_does_not_explain_the_next_crash():
+    late = event(1000, "a2", "serving"), event(1500, "a1", "handover", to="a2")
+    assert account_of(*late, *takeover(5200, "a2", "a3", 200)).outages[1].transfer == ""
+
+
+def test_failover_that_was_proposed_and_then_resumed_is_automatic():
+    proposal = event(1500, "cw", "switch-proposed")
+    assert account_of(proposal, *site_loss(1000, 9000, "a1", "b1")).outages[0].wait == ""
+
+
+@pytest.mark.parametrize("facts", [{"took_ms": 200}, {"previous": "a1", "took_ms": "soon"}])
+def test_malformed_facts_leave_the_outage_unexplained(facts):
+    votes = [event(1100, name, "unserved", site="a", outage_ms="?") for name in ("cb", "cw")]
+    events = *votes, event(1200, "a2", "serving"), event(1201, "a2", "failover", **facts)
+    assert [(each.leader, each.symptom) for each in account_of(*events).outages] == [("a2", "")]
