@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
 from typing import Final
 
 from loadtest.client.history import History
@@ -33,10 +34,10 @@ def create_peak_meter(history: History, figures: Figures, profile: Profile) -> P
         return None
     from_s, until_s = period[0], min(period[1], length_s)
     # An unsent request has no time. Without the plan, an overload would seem to lower the peak.
-    planned = count_planned(profile, from_s, until_s) if figures.unsent else 0.0
+    planned = count_planned(profile, from_s, until_s)
     clock = TableClock.of(profile)
     time_of_day = f"{clock.label(period[0])}–{clock.label(period[1])}" if clock else ""
-    return PeakMeter(figures.began_ms, from_s, until_s, planned, time_of_day)
+    return PeakMeter(figures.began_ms, from_s, until_s, planned, figures.unsent, time_of_day)
 
 
 def count_planned(profile: Profile, from_s: float, until_s: float) -> float:
@@ -49,12 +50,14 @@ def count_planned(profile: Profile, from_s: float, until_s: float) -> float:
 
 
 def _find_planned_peak(profile: Profile) -> tuple[float, float]:
-    """Return the first stretch at the highest rate. A short one takes in its busier neighbours."""
+    """Return the longest stretch at the highest rate. A short one takes in busy neighbours."""
     intervals, shape = profile.intervals, profile.shape
     highest = max(shape)
-    first = last = shape.index(highest)
-    while last + 1 < len(shape) and shape[last + 1] == highest:
-        last += 1
+    runs = groupby(range(len(shape)), key=shape.__getitem__)
+    stretches = [list(rows) for share, rows in runs if share == highest]
+    # Rounding lets the first of several equally long ones win.
+    rows = max(stretches, key=lambda rows: round(intervals[rows[-1]][1] - intervals[rows[0]][0], 6))
+    first, last = rows[0], rows[-1]
     while intervals[last][1] - intervals[first][0] < _SHORTEST_S:
         before = shape[first - 1] if first else 0.0
         after = shape[last + 1] if last + 1 < len(shape) else 0.0

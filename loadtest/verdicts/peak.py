@@ -33,15 +33,24 @@ class LoadPeak:
 
 
 class PeakMeter:
-    """Measures a period from all of a load's requests, which it must get shortest wait first."""
+    """Measures a period from all of a load's requests, which it must get shortest wait first.
+
+    As many of the run's `unsent` requests count for the period as it lacks of the `planned` ones.
+    """
 
     def __init__(
-        self, began_ms: float, from_s: float, until_s: float, min_offered: float, time_of_day: str
+        self,
+        began_ms: float,
+        from_s: float,
+        until_s: float,
+        planned: float,
+        unsent: int,
+        time_of_day: str,
     ) -> None:
         self._time_of_day = time_of_day
         self._from_s, self._until_s = from_s, until_s
         self._from_ms, self._until_ms = began_ms + 1000 * from_s, began_ms + 1000 * until_s
-        self._min_offered = min_offered
+        self._planned, self._unsent = planned, unsent
         self._sent = self._served = self._errors = 0
         self._waits_ms = array("d")
 
@@ -58,8 +67,8 @@ class PeakMeter:
     def read(self, rules: Rules) -> LoadPeak:
         """Return the figures of the requests that were added."""
         length_s = self._until_s - self._from_s
-        offered = max(self._sent, self._min_offered)
-        unsent = offered - self._sent
+        unsent = min(self._unsent, max(0.0, self._planned - self._sent))
+        offered = self._sent + unsent
         latency = {
             metric: round(quantile_of_sorted(self._waits_ms, share), 3)
             for metric, share in PERCENTILES.items()

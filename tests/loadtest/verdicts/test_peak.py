@@ -65,12 +65,14 @@ def test_run_without_requests_fails_and_claims_no_rate(tmp_path, name):
     ("shape", "period"),
     [
         ((0.1, 1, 1, 0.1, 1), (2, 6)),
+        ((1, 0.1, 0.1, 1, 1), (6, 10)),
+        ((1, 0, 0, 0, 0, 0, 1), (0, 1.429)),
         ((0.1,) * 8 + (0.6, 1, 0.9) + (0.1,) * 9, (4.5, 5.5)),
         ((0.1,) * 9 + (1,) + (0.1,) * 10, (4.5, 5)),
     ],
-    ids=["equal rows", "short rows", "spike"],
+    ids=["equal rows", "longer second peak", "equal peaks", "short rows", "spike"],
 )
-def test_peak_is_the_first_stretch_at_the_highest_rate(tmp_path, shape, period):
+def test_peak_is_the_longest_stretch_at_the_highest_rate(tmp_path, shape, period):
     peak = judge_load(tmp_path, burst(), profile=replace(BURST, shape=shape)).peak
     assert (peak.from_s, peak.until_s) == period
 
@@ -98,3 +100,9 @@ def test_forged_peak_is_rejected(tmp_path):
     write_json(tmp_path / "verdict.json", verdict)
     bundle.seal(tmp_path, MANIFEST)
     assert not recheck(tmp_path).holds
+
+
+def test_one_unsent_request_does_not_turn_a_chance_shortfall_into_errors(tmp_path):
+    fewer = QUIET + [Sent(due_ms) for due_ms in range(4000, 6000, 25)]
+    peak = judge_load(tmp_path, fewer, extra=[Unsent("T0", 1)], profile=BURST).peak
+    assert (peak.offered_per_s, peak.error_percent) == (40.5, round(100 / 81, 3))
