@@ -1,7 +1,9 @@
 """The backlog of a load test, which does not know when its fault began."""
 
 import pytest
+from click.testing import CliRunner
 
+from loadtest.cli.load import load
 from loadtest.client.history import Result
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import recheck
@@ -53,3 +55,12 @@ def test_any_limit_is_missed(tmp_path, requests):
 def test_backlog_of_the_generator_is_inconclusive(tmp_path):
     requests = sales([30], wait_ms=2000, late_ms=1980)
     assert judge_load(tmp_path, requests, "--max-backlog-ms=500").ruling is Ruling.INCONCLUSIVE
+
+
+def test_ramp_refuses_the_limit(tmp_path):
+    system = tmp_path / "system.py"
+    system.write_text("def pay(payment): ...\n")
+    options = [f"--system={system}", "--profile=ramp", "--max-backlog-ms=500"]
+    result = CliRunner().invoke(load, options)
+    assert result.exit_code == 2
+    assert "--max-backlog-ms cannot be used with a ramp" in result.output
