@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -45,3 +45,18 @@ def longest_stall_of_sorted(
             end_ms = ended_ms
         waiting_since_ms = min(waiting_since_ms, due_ms)
     return longest
+
+
+def list_stalls_of_sorted(
+    descending: Iterable[tuple[float, bool, float]], from_ms: float, to_ms: float, min_ms: float
+) -> Iterator[tuple[float, float]]:
+    """Yield the start and the end of each downtime of at least `min_ms`, the latest first."""
+    end_ms, waiting_since_ms = to_ms, math.inf
+    relevant = (each for each in descending if each[0] > from_ms)
+    for ended_ms, completed, due_ms in chain(relevant, [Wait(from_ms, True, from_ms)]):
+        if completed and ended_ms < end_ms:
+            start_ms = max(ended_ms, waiting_since_ms)
+            if end_ms - start_ms >= min_ms:
+                yield start_ms, end_ms
+            end_ms = ended_ms
+        waiting_since_ms = min(waiting_since_ms, due_ms)

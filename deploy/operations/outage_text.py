@@ -8,7 +8,7 @@ from typing import Final
 from coordinator.failover_cause import FailoverCause
 from coordinator.monitor.failover_policy import FAILOVER_COOLDOWN_MS
 from deploy.bilingual import BilingualText, same
-from deploy.operations.outages import ClusterOutage, OutageAccount, RecordedFault
+from deploy.operations.outages import EVICTION, ClusterOutage, OutageAccount, RecordedFault
 
 FormatTime = Callable[[int], BilingualText]
 
@@ -40,6 +40,10 @@ _SYMPTOMS: Final[dict[str, BilingualText]] = {
     "connection lost": BilingualText("the connection to {0} was lost", "{0} との接続が切れました"),
     "heartbeat timeout": BilingualText(
         "the heartbeats of {0} stopped", "{0} のハートビートが途絶えました"
+    ),
+    EVICTION: BilingualText(
+        "{0} had to wait for replicas, which it then evicted",
+        "{0} がレプリカの応答を待ち、そのレプリカを切り離しました",
     ),
     FailoverCause.UNREACHABLE: BilingualText(
         "site {1} became unreachable", "サイト {1} に到達できなくなりました"
@@ -164,6 +168,10 @@ def _describe_cause(outage: ClusterOutage, actor: BilingualText) -> BilingualTex
 
 
 def _describe_effect(outage: ClusterOutage) -> BilingualText:
+    if outage.ended_ms is None and outage.leader:
+        return BilingualText(
+            "Payments had not resumed by the end.", "終了時点まで、決済は再開しませんでした。"
+        )
     if outage.ended_ms is None:
         return BilingualText(
             "No leader had taken over by the end.", "終了時点まで、リーダーは不在のままでした。"

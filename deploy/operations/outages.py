@@ -19,8 +19,9 @@ from deploy.topology import Topology
 from kessai_wire.values import Service
 
 IN_SYNC: Final = "in sync"
+EVICTION: Final = "eviction"
 
-_ACTIONS: Final = {
+ACTIONS: Final = {
     "kill-requested": "kill",
     "freeze-requested": "freeze",
     "stop-requested": "stop",
@@ -72,13 +73,13 @@ class ClusterOutage:
     """A time in which no leader served, whether planned or not.
 
     `began_ms` is None if no event dates the start. While the outage lasts, `ended_ms` is None, and
-    `leader` and `site` are empty. `downtime_ms` is the time between the two, unless the terminals
-    measured it.
+    `leader` and `site` are empty unless the leader stayed. `downtime_ms` is the time between the
+    two, unless the terminals measured it.
 
     `faults` is empty if no cause was recorded. `symptom` is what the cluster noticed: a
-    `FailoverCause`, or the cause in a `failover` event. `transfer` is set if the leader handed
-    over: "requested", "slow", or "unexplained". `wait` names a deliberate delay of `wait_ms`:
-    "cooldown", "grace", or "operator", which has no length.
+    `FailoverCause`, the cause in a `failover` event, or `EVICTION`. `transfer` is set if the leader
+    handed over: "requested", "slow", or "unexplained". `wait` names a deliberate delay of
+    `wait_ms`: "cooldown", "grace", or "operator", which has no length.
     """
 
     began_ms: int | None
@@ -277,12 +278,12 @@ def _add_event(term: _Term, sites: Sequence[SiteLayout], event: EventRecord) -> 
             else fault
             for fault in term.faults
         ]
-    if event.kind in _ACTIONS:
+    if event.kind in ACTIONS:
         processes = tuple(event.why.split(", "))
         # A command on a site lists only those of its processes that were still running.
         site = _find_site(term.leader, sites)
         is_whole_site = len(processes) > 1 and _is_all_of(site, processes, term.down)
-        action = _ACTIONS[event.kind]
+        action = ACTIONS[event.kind]
         term.faults.append(
             RecordedFault(event.at_ms, action, processes, site.name if is_whole_site else "")
         )

@@ -18,6 +18,7 @@ from loadtest.evidence.cluster_health import ClusterHealth, ClusterState
 from loadtest.evidence.downtime import longest_downtime
 from loadtest.evidence.errors import find_unix_at_zero_ms
 from loadtest.evidence.metrics import Figures, tally
+from loadtest.evidence.stalls import with_stalls
 
 CLUSTER_EVENTS: Final = "cluster-events.json"
 
@@ -52,6 +53,7 @@ def read_account(
     account = account_for(
         events, recorded.sites, 0, length_ms, leader=before.leader, mode=before.mode
     )
+    account = with_stalls(account, events, recorded.sites, history, figures)
     is_complete = len(events) < EVENTS_KEPT or events[0].at_ms <= 0
     return with_measured_downtime(replace(account, is_complete=is_complete), history, figures)
 

@@ -36,9 +36,15 @@ def longest_downtime(
     scratch: Scratch = IN_MEMORY,
 ) -> tuple[float, float]:
     """Return the duration and start of the longest payment outage in a time interval."""
+    return longest_stall_of_sorted(sort_waits(payments, scratch), from_ms, to_ms)
+
+
+def sort_waits(
+    payments: Iterable[Payment | PaymentRow], scratch: Scratch
+) -> Sequence[tuple[float, bool, float]]:
+    """Return each payment's `deploy.downtime.Wait`, in descending order."""
     waits = ((each.ended_ms, each.completed, each.due_ms - each.stalled_ms) for each in payments)
-    descending = scratch.sort(waits, tuple[float, bool, float], reverse=True)
-    return longest_stall_of_sorted(descending, from_ms, to_ms)
+    return scratch.sort(waits, tuple[float, bool, float], reverse=True)
 
 
 def ends_in_outage(payments: Sequence[Payment | PaymentRow], stopped_ms: float) -> bool:

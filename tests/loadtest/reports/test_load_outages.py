@@ -3,19 +3,20 @@
 import pytest
 
 from loadtest.cli.output import load_verdict_lines
+from loadtest.client.history import Result
 from loadtest.evidence.cluster_events import CLUSTER_EVENTS, ClusterEvents
 from loadtest.evidence.cluster_health import CLUSTER_HEALTH, ClusterHealth, ClusterState
 from loadtest.reports import load_test
 from loadtest.runs.seal import write_json
 from tests.deploy.operations.invented_events import SITES, command, event, site_loss
-from tests.loadtest.invented_runs import Sent, judge_load
+from tests.loadtest.invented_runs import Sent, judge_load, sales
 
 pytestmark = pytest.mark.soak(ci=True)
 
 SITE_LOSS = [command(4000, "kill", "e1, a1, a2, a3, ca"), *site_loss(4000, 4700, "a1", "b1")]
 
 
-def report_on(tmp_path, events):
+def report_on(tmp_path, events, requests=None):
     """Return the report and the page of a load whose requests stall from 4 s to 4.9 s."""
     run = tmp_path / "run"
     run.mkdir()
@@ -24,7 +25,8 @@ def report_on(tmp_path, events):
     if events is not None:
         write_json(run / CLUSTER_EVENTS, ClusterEvents(SITES, tuple(events)))
     waits_ms = {at_ms: 4900 - at_ms for at_ms in range(4000, 4900, 100)}
-    judge_load(run, [Sent(at, wait_ms=waits_ms.get(at, 20)) for at in range(0, 10_000, 100)])
+    stalling = [Sent(at, wait_ms=waits_ms.get(at, 20)) for at in range(0, 10_000, 100)]
+    judge_load(run, requests or stalling)
     report = load_test.read(run)
     load_test.write(report, tmp_path / "report.html")
     return report, (tmp_path / "report.html").read_text(encoding="utf-8")
@@ -55,3 +57,44 @@ def test_names_in_events_stay_text(tmp_path):
     page = report_on(tmp_path, [command(4000, "kill", "a1, <i>x</i>")])[1]
     assert "&lt;i&gt;x" in page
     assert "<i>x" not in page
+
+
+@pytest.mark.parametrize(
+    ("events", "told"),
+    [
+        (
+            [command(3500, "kill", "a2"), command(3950, "kill", "a3")],
+            "a2, and an operator killed a3",
+        ),
+        ([command(3950, "freeze", "e2, b1, b2, b3, cb")], "froze all of site b"),
+        ([command(3950, "kill", "a2, a3"), command(4500, "restart", "a2")], "killed a2, a3."),
+        ([event(4880, "a1", "set-change", evicted=3)], "do not record the cause"),
+    ],
+    ids=["followers", "standby", "repaired", "cut link"],
+)
+def test_outage_is_told_although_the_leader_stayed(tmp_path, events, told):
+    report, page = report_on(tmp_path, events)
+    (outage,) = report.result.outage_account.outages
+    assert (outage.began_ms, outage.downtime_ms, outage.leader) == (4000, 900, "a1")
+    assert told in load_verdict_lines(report.result)[0]
+    assert "in-sync sets changed" not in page
+
+
+@pytest.mark.parametrize("at_ms", [1000, 7000])
+def test_loss_of_a_follower_does_not_explain_a_stall_at_another_time(tmp_path, at_ms):
+    events = [command(at_ms, "kill", "a2"), event(at_ms + 500, "a1", "set-change", evicted=1)]
+    assert report_on(tmp_path, events)[0].result.outage_account.outages == ()
+
+
+def test_handover_does_not_get_the_downtime_of_a_stall_beside_it(tmp_path):
+    handover = [event(2000, "a1", "handover", to="a2"), event(2020, "a2", "serving")]
+    account = report_on(tmp_path, [*handover, command(3950, "kill", "a3")])[0].result.outage_account
+    assert [each.downtime_ms for each in account.outages] == [20, 900]
+
+
+def test_run_that_ends_without_a_quorum_has_an_outage_without_an_end(tmp_path):
+    requests = sales(range(40, 100), result=Result.UNKNOWN)
+    report, page = report_on(tmp_path, [command(3950, "kill", "a2, a3")], requests)
+    (outage,) = report.result.outage_account.outages
+    assert (outage.ended_ms, outage.downtime_ms) == (None, None)
+    assert "Payments had not resumed" in page
