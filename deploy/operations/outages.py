@@ -235,8 +235,8 @@ def _list_outages(
                 term.leader = str(failover.facts["previous"])
             if term.leader:
                 yield _explain(term, sites, event.source, event.at_ms, failover)
-            pending = _list_pending(term, event.source)
-            term = _Term(event.source, event.at_ms, term.down, faults=pending)
+            pending = _list_pending(term, event.source) if _find_transfer(term, event.at_ms) else []
+            term = _Term(event.source, event.at_ms, term.down - {event.source}, faults=pending)
         elif _resumes(term, sites, event):
             yield _explain(term, sites, term.leader, event.at_ms, None)
             term = _Term(term.leader, event.at_ms, term.down)
@@ -272,6 +272,8 @@ def _add_event(term: _Term, sites: Sequence[SiteLayout], event: EventRecord) -> 
     if event.kind in ("restart-requested", "started"):
         started = set(event.why.split(", "))
         term.down -= started
+        if term.leader in started and term.since_ms is not None:  # no command is pending on it
+            term.faults = [fault for fault in term.faults if fault.at_ms >= term.since_ms]
         term.faults = [
             replace(fault, repaired_ms=event.at_ms)
             if fault.repaired_ms is None and started >= set(fault.processes)

@@ -219,3 +219,14 @@ def test_malformed_facts_leave_the_outage_unexplained(facts):
     votes = [event(1100, name, "unserved", site="a", outage_ms="?") for name in ("cb", "cw")]
     events = *votes, event(1200, "a2", "serving"), event(1201, "a2", "failover", **facts)
     assert [(each.leader, each.symptom) for each in account_of(*events).outages] == [("a2", "")]
+
+
+@pytest.mark.parametrize("up_ms", [5000, 60_000])
+def test_stop_of_everything_is_over_once_the_cluster_is_up_again(up_ms):
+    account = account_of(
+        command(1000, "stop", "a1, a2, a3"),
+        event(1100, "a1", "handover", to="a2"),
+        event(up_ms, "a2", "serving"),
+        event(up_ms + 200, "sato@ops", "started", "a1, a2, a3"),
+    )
+    assert [each.ended_ms for each in account.outages] == [up_ms]
