@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from copy import copy
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
 from threading import Thread
@@ -171,6 +171,7 @@ def assemble(
         )
         until_ms = min(request.until_ms, wall_ms())
         account = account_for(corrected, lay_out_sites(topology), request.since_ms, until_ms)
+        account = replace(account, is_complete=live.reach_back(events, request))
     merged = timeline.merge(collected.entries, events, host_of, collected.clocks, sites, account)
     summaries = [
         HostSummary(

@@ -50,9 +50,14 @@ def read_events(topology: Topology, request: Request, collected: Collected) -> N
     """
     events = with_etcd(topology, lambda etcd: event_log.read_events(etcd, topology.cluster))
     collected.files[EVENTS] = msgspec.to_builtins(events)
-    if len(events) >= event_log.EVENTS_KEPT and events[0].at_ms > request.since_ms:
+    if not reach_back(events, request):
         why = f"etcd keeps only the newest {event_log.EVENTS_KEPT}"
         collected.gaps.append(Gap("etcd", "the oldest events of the range", why))
+
+
+def reach_back(events: list[EventRecord], request: Request) -> bool:
+    """Whether etcd has dropped no event of the requested range."""
+    return len(events) < event_log.EVENTS_KEPT or events[0].at_ms <= request.since_ms
 
 
 def collected_events(collected: Collected) -> list[EventRecord]:

@@ -8,11 +8,12 @@ from threading import Event
 from unittest.mock import Mock
 
 import click
+import msgspec
 import pytest
 
 from coordinator.runtime.settings import dump
 from deploy.clusters import ClusterError, etcd_client
-from deploy.incident import archive, collect, host_reader
+from deploy.incident import archive, collect, host_reader, live
 from deploy.incident.hosts import read_host
 from deploy.incident.model import Collected, Incident, Request
 from deploy.incident.redaction import Redactor
@@ -23,6 +24,7 @@ from node.payment_counts import PaymentCounts
 from tests.compatibility.command_line import kessai
 from tests.deploy import small
 from tests.deploy.incident.archives import leaked, read_entries, read_files
+from tests.deploy.operations.invented_events import event
 from tests.deploy.web.pages import browser
 from tests.waiting import LIMIT_S
 
@@ -282,3 +284,12 @@ def test_alerts_are_added_unless_prometheus_lacks_the_cluster(stopped, monkeypat
     changes = ["was already firing", "stopped firing", "fired", "stopped firing", "fired"]
     assert alerts == [f"Hot {each}: node=a1" for each in changes if is_scraped]
     assert ("prometheus" in {gap["source"] for gap in result["gaps"]}) is not is_scraped
+
+
+@pytest.mark.parametrize(("count", "is_complete"), [(499, True), (500, False)])
+def test_account_is_incomplete_if_etcd_has_dropped_events_of_the_range(count, is_complete):
+    asked = request()
+    events = [event(asked.since_ms + 1 + number, "a1", "set-change") for number in range(count)]
+    collected = Collected(files={live.EVENTS: msgspec.to_builtins(events)})
+    incident = collect.assemble(small.topology(), asked, collected, Redactor())
+    assert incident.account.is_complete is is_complete
