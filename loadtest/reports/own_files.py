@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-_TITLE_END: Final = "Kessai 決済</title>".encode()
-"""The page of every release has this, so it must not change in `base.html`."""
+_MASTHEAD: Final = re.compile(
+    rb'Kessai <span class="kind">(<span[^>]*>)?(Drill|Load test|Live demo) report<'
+)
+"""The reports of every release have this, so it must not change in `base.html` or `words.toml`.
 
-_HEAD_BYTES: Final = 16 * 1024
+An incident's timeline and a design review share the layout and the title, but name another kind.
+"""
+
+_HEAD_BYTES: Final = 256 * 1024
+"""The masthead follows the style sheet."""
 
 
 class _Document(msgspec.Struct):
@@ -30,7 +37,7 @@ def find_foreign_file(page: Path) -> Path | None:
 
 def _is_page(file: Path) -> bool:
     with file.open("rb") as content:
-        return _TITLE_END in content.read(_HEAD_BYTES)
+        return _MASTHEAD.search(content.read(_HEAD_BYTES)) is not None
 
 
 def _is_document(file: Path) -> bool:
