@@ -18,8 +18,9 @@ from loadtest.verdicts.metrics import PERCENTILES, Metric
 class LoadPeak:
     """The busiest period of a load, in seconds since it began.
 
-    `served_per_s` counts the responses that arrived in it. `error_percent` and `latency` are those
-    of the requests and payments that were due in it. `latency` is empty if none completed.
+    `served_per_s` counts the responses that arrived in it, up to the offered rate. `error_percent`
+    and `latency` are those of the requests and payments that were due in it. `latency` is empty
+    if none completed.
     `time_of_day`, such as "12:00–13:00", is empty unless the load follows a clock.
     """
 
@@ -69,6 +70,8 @@ class PeakMeter:
         length_s = self._until_s - self._from_s
         unsent = min(self._unsent, max(0.0, self._planned - self._sent))
         offered = self._sent + unsent
+        # Late responses to earlier requests must not make it "served 101 of the 100".
+        served = min(self._served, offered)
         latency = {
             metric: round(quantile_of_sorted(self._waits_ms, share), 3)
             for metric, share in PERCENTILES.items()
@@ -78,7 +81,7 @@ class PeakMeter:
             from_s=round(self._from_s, 3),
             until_s=round(self._until_s, 3),
             offered_per_s=round(offered / length_s, 3),
-            served_per_s=round(self._served / length_s, 3),
+            served_per_s=round(served / length_s, 3),
             error_percent=round(100 * (self._errors + unsent) / max(1, offered), 3),
             latency=latency if self._waits_ms else {},
             time_of_day=self._time_of_day,

@@ -106,3 +106,9 @@ def test_one_unsent_request_does_not_turn_a_chance_shortfall_into_errors(tmp_pat
     fewer = QUIET + [Sent(due_ms) for due_ms in range(4000, 6000, 25)]
     peak = judge_load(tmp_path, fewer, extra=[Unsent("T0", 1)], profile=BURST).peak
     assert (peak.offered_per_s, peak.error_percent) == (40.5, round(100 / 81, 3))
+
+
+def test_late_responses_to_earlier_requests_do_not_make_more_served_than_offered(tmp_path):
+    requests = [*burst(wait_ms=5), Sent(3900, wait_ms=200)]
+    peak = judge_load(tmp_path, requests, profile=BURST).peak
+    assert (peak.offered_per_s, peak.served_per_s) == (50, 50)
