@@ -21,6 +21,12 @@ TEMPLATES: Final = Path(__file__).parent / "templates"
 MAX_ROWS: Final = 5000
 _MAX_MOMENTS: Final = 200
 _MAX_RECOVERIES: Final = 20
+_MEASURE: Final = BilingualText(
+    "Each downtime here is the cluster's own: from its last contact with the old leader, or the "
+    "start of a handover, until a leader served. A report gives the terminals' wait instead.",
+    "ここでの停止時間はクラスタ側の値で、旧リーダーとの最後の通信または交代の開始から、"
+    "リーダーが処理を始めるまでの時間です。報告書には端末が待った時間が載ります。",
+)
 
 
 def group_gaps(gaps: Iterable[Gap]) -> list[Gap]:
@@ -33,7 +39,10 @@ def group_gaps(gaps: Iterable[Gap]) -> list[Gap]:
 
 def tell_outages(incident: Incident) -> list[BilingualText]:
     """Returns the account of the incident's outages in sentences."""
-    return tell(incident.account, lambda at_ms: same(format_iso(at_ms)))
+    story = tell(incident.account, lambda at_ms: same(format_iso(at_ms)))
+    if incident.account and incident.account.outages:
+        story.append(_MEASURE)
+    return story
 
 
 def render(environment: jinja2.Environment, incident: Incident) -> str:

@@ -12,13 +12,16 @@ from msgspec.structs import replace
 from coordinator.records import EventRecord
 from deploy.incident.log_lines import KIND_OF_EVENT, read_silence
 from deploy.incident.model import OPERATOR_HOST, Clock, Entry, Kind, Silence
-from deploy.operations.outages import OutageAccount
+from deploy.operations.outage_model import OutageAccount
 
 INFERRED: Final = "inferred"
 
 _SAME_EVENT_MS: Final = 1000
 _SAME_MOMENT_MS: Final = 10_000
 _FAULT_BEFORE_DETECTION_MS: Final = 60_000
+
+_SIGN_OF_LIFE_MS: Final = 2_000
+"""A node gives a sign of life every second, so its last one is at most this long before a kill."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,11 +237,19 @@ def _is_soon_after(earlier: Entry | None, later: Entry) -> bool:
 def _find_cause(faults: Sequence[Entry], detection: Entry) -> Entry | None:
     """Returns the logged fault that probably caused a detected outage; None if none is recent.
 
-    That is the first fault of the last burst before the detection.
+    That is the first fault of the last burst before the detection. A node's last sign of life
+    only estimates a time, and gives way to a fault that was recorded just after it.
     """
     if not faults or detection.at_ms - faults[-1].at_ms > _FAULT_BEFORE_DETECTION_MS:
         return None
-    return next(each for each in faults if _is_soon_after(each, faults[-1]))
+    burst = [each for each in faults if _is_soon_after(each, faults[-1])]
+    if burst[0].origin != "file":
+        return burst[0]
+    for fault in burst:
+        is_estimate = fault.origin in ("file", INFERRED)
+        if not is_estimate and fault.at_ms - burst[0].at_ms <= _SIGN_OF_LIFE_MS:
+            return fault
+    return burst[0]
 
 
 def group_key_moments(entries: Iterable[Entry]) -> list[list[Entry]]:

@@ -8,8 +8,8 @@ import pytest
 from coordinator.records import EventRecord
 from deploy.incident.log_buffer import Line, LogBuffer
 from deploy.incident.log_lines import KEY_EVENTS, parse_line, parse_time_ms
-from deploy.incident.model import Clock, Kind
-from deploy.incident.page import select_rows
+from deploy.incident.model import Clock, Entry, Incident, Kind
+from deploy.incident.page import select_rows, tell_outages
 from deploy.incident.timeline import find_recoveries, group_key_moments, merge
 from deploy.operations.outages import account_for
 from tests.deploy.operations.invented_events import SITES, command, takeover
@@ -182,3 +182,16 @@ def test_second_of_two_close_outages_has_its_own_fault(is_recorded):
     merged = merge(logged, events, {}, {}, account=account_for(events, SITES, 0, 20_000))
     expected = ["kill-requested", "freeze-requested"] if is_recorded else ["silent", "silent"]
     assert [each.fault.event for each in find_recoveries(merged)] == expected
+
+
+@pytest.mark.parametrize(("alive_ms", "fault_ms"), [(9100, 10_000), (4000, 4000)])
+def test_recorded_kill_is_the_fault_unless_a_node_had_exited_well_before_it(alive_ms, fault_ms):
+    exited = Entry(alive_ms, "local", "a3", Kind.FAULT, "exited", "", "file", alive_ms)
+    assert step_times([exited, *failover(10_000)])[0][0] == fault_ms
+
+
+@pytest.mark.parametrize("events", [takeover(1200, "a1", "a2", 200), []])
+def test_story_says_what_its_downtime_measures_if_it_has_one(events):
+    account = account_for(events, SITES, 0, 20_000)
+    story = tell_outages(Incident("c", 0, 1, 1, [], [], [], {}, account))
+    assert any("last contact" in paragraph.en for paragraph in story) == bool(events)
