@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from deploy.operations.outages import OutageAccount
+from deploy.operations.outage_model import OutageAccount
 
 LOCAL_HOST: Final = "local"
 """The host name of every process of a local cluster."""

@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from coordinator.failover_cause import FailoverCause
 from coordinator.monitor.failover_policy import FAILOVER_COOLDOWN_MS
 from deploy.bilingual import BilingualText, same
-from deploy.operations.outages import EVICTION, ClusterOutage, OutageAccount, RecordedFault
+from deploy.japan_time import format_iso
+from deploy.operations.outage_model import (
+    ClusterOutage,
+    OutageAccount,
+    RecordedFault,
+    RecordedRepair,
+)
+from deploy.operations.outages import EVICTION
 
 FormatTime = Callable[[int], BilingualText]
 
 OPERATOR: Final = BilingualText("an operator", "運用者")
 DRILL: Final = BilingualText("the drill", "訓練")
 
+_WHOLE_SITE: Final = BilingualText("all of site {}", "サイト {} 全体")
+_LEADER: Final = BilingualText("{} (the leader)", "{}（リーダー）")
+_ACTIVE_SITE: Final = BilingualText("{} (the active site)", "{}（稼働系）")
+_STANDBY: Final = BilingualText("{} (the standby)", "{}（待機系）")
 _ACTIONS: Final = {
     "kill": BilingualText("{0} killed {1}", "{0}が {1} を強制終了しました"),
     "freeze": BilingualText("{0} froze {1}", "{0}が {1} を凍結しました"),
@@ -36,6 +47,30 @@ _TRANSFERS: Final = {
         "{1} が交代を始めました。理由はクラスタのイベントに記録されていません",
     ),
 }
+_SWITCHOVER: Final = BilingualText(
+    "{0} began a planned switchover to site {1}", "{0}がサイト {1} への計画切替を始めました"
+)
+_FAILBACK: Final = BilingualText(
+    "{0} began a planned switchover back to site {1} (a failback)",
+    "{0}がサイト {1} への計画切替（切り戻し）を始めました",
+)
+_BROUGHT_BACK: Final = BilingualText(
+    "At {0}, {1} brought back {2}.", "{0}、{1}が {2} を復旧させました。"
+)
+_FAULT_ENDED: Final = BilingualText(
+    'At {0}, {1} ended the fault "{3}" of {2}.', "{0}、{1}が {2} の障害「{3}」を解除しました。"
+)
+_DEMO_ENDING: Final = BilingualText(
+    "At {0}, the live demo ended and brought back {2}, which had not been repaired until then.",
+    "{0}、ライブデモが終了処理として、それまで停止したままだった {2} を復旧させました。",
+)
+_PLANNED: Final = BilingualText(
+    "Of these {0} outages, {1} {2} planned.", "これら {0} 回の停止のうち、{1} 回は計画停止です。"
+)
+_TIME_ZERO: Final = BilingualText(
+    "These times count from the start of the load, at {}.",
+    "時点は、負荷を開始した {} からの経過時間です。",
+)
 _SYMPTOMS: Final[dict[str, BilingualText]] = {
     "connection lost": BilingualText("the connection to {0} was lost", "{0} との接続が切れました"),
     "heartbeat timeout": BilingualText(
@@ -114,13 +149,22 @@ def tell(
     format_time: FormatTime = format_elapsed,
     actor: BilingualText = OPERATOR,
 ) -> list[BilingualText]:
-    """Return a paragraph for each outage, and then for the time in only one site.
+    """Return a paragraph for each outage and each repair, and then for the time in only one site.
 
     It is empty if nothing happened. `actor` is who caused the recorded faults.
     """
     if account is None:
         return []
-    paragraphs = [describe_outage(outage, format_time, actor) for outage in account.outages]
+    outages = account.outages
+    dated = [
+        (outage.at_ms, _describe_outage(outage, outages[:number], format_time, actor))
+        for number, outage in enumerate(outages)
+    ]
+    dated += [(each.at_ms, _describe_repair(each, format_time, actor)) for each in account.repairs]
+    paragraphs = [paragraph for _, paragraph in sorted(dated, key=lambda each: each[0])]
+    planned = sum(outage.transfer == "requested" for outage in outages)
+    if planned and len(outages) > 1:
+        paragraphs.append(_PLANNED.fill(len(outages), planned, "was" if planned == 1 else "were"))
     for mode, sentence in _ONE_SITE.items():
         total_ms = sum(each.until_ms - each.from_ms for each in account.modes if each.name == mode)
         # An asynchronous standby is a part of the design, and no news without an outage.
@@ -128,18 +172,23 @@ def tell(
             paragraphs.append(sentence.fill(total_ms / 1000))
     if not account.is_complete:
         paragraphs.append(_INCOMPLETE)
+    if outages and account.zero_unix_ms is not None:
+        paragraphs.append(_TIME_ZERO.fill(format_iso(account.zero_unix_ms)))
     return paragraphs
 
 
-def describe_outage(
-    outage: ClusterOutage, format_time: FormatTime, actor: BilingualText
+def _describe_outage(
+    outage: ClusterOutage,
+    earlier: Sequence[ClusterOutage],
+    format_time: FormatTime,
+    actor: BilingualText,
 ) -> BilingualText:
     """Say when an outage began and why, how long it lasted, and how it ended."""
     opening = BilingualText("At {}, {}.", "{}、{}。")
     if outage.began_ms is None:
         opening = BilingualText("Before {}, {}.", "{}より前に、{}。")
     sentences = [
-        opening.fill(format_time(outage.at_ms), _describe_cause(outage, actor)),
+        opening.fill(format_time(outage.at_ms), _describe_cause(outage, earlier, actor)),
         _describe_effect(outage),
         *_list_remarks(outage),
     ]
@@ -148,19 +197,45 @@ def describe_outage(
     )
 
 
-def describe_fault(fault: RecordedFault, actor: BilingualText) -> BilingualText:
-    """Return a clause such as "an operator killed all of site a"."""
-    target = same(", ".join(fault.processes))
+def _describe_repair(
+    repair: RecordedRepair, format_time: FormatTime, actor: BilingualText
+) -> BilingualText:
+    target = _WHOLE_SITE.fill(repair.site) if repair.site else same(", ".join(repair.processes))
+    sentence = _BROUGHT_BACK if repair.action in _ACTIONS else _FAULT_ENDED
+    if repair.is_demo_ending:
+        sentence = _DEMO_ENDING
+    return sentence.fill(format_time(repair.at_ms), actor, target, repair.action)
+
+
+def _describe_fault(
+    fault: RecordedFault, outage: ClusterOutage, actor: BilingualText
+) -> BilingualText:
+    """Return a clause such as "an operator killed a3 (the leader)"."""
     if fault.site:
-        target = BilingualText("all of site {}", "サイト {} 全体").fill(fault.site)
+        role = _ACTIVE_SITE if fault.site == outage.previous_site else _STANDBY
+        target = role.fill(_WHOLE_SITE.fill(fault.site))
+    else:
+        names = [
+            _LEADER.fill(name) if name == outage.previous_leader else same(name)
+            for name in fault.processes
+        ]
+        target = BilingualText(
+            ", ".join(name.en for name in names), ", ".join(name.ja for name in names)
+        )
     return _ACTIONS.get(fault.action, _OTHER_FAULT).fill(actor, target, fault.action)
 
 
-def _describe_cause(outage: ClusterOutage, actor: BilingualText) -> BilingualText:
-    if clauses := [describe_fault(fault, actor) for fault in outage.faults]:
+def _describe_cause(
+    outage: ClusterOutage, earlier: Sequence[ClusterOutage], actor: BilingualText
+) -> BilingualText:
+    if clauses := [_describe_fault(fault, outage, actor) for fault in outage.faults]:
         return BilingualText(
             ", and ".join(each.en for each in clauses), "。また、".join(each.ja for each in clauses)
         )
+    if outage.transfer == "requested" and outage.site != outage.previous_site:
+        moves = [each for each in earlier if each.site != each.previous_site]
+        is_failback = bool(moves) and not moves[-1].transfer
+        return (_FAILBACK if is_failback else _SWITCHOVER).fill(actor, outage.site)
     if outage.transfer:
         return _TRANSFERS[outage.transfer].fill(actor, outage.previous_leader)
     symptom = _SYMPTOMS.get(outage.symptom, _STOPPED_SERVING)

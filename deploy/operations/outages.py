@@ -15,18 +15,23 @@ from typing import Final
 from coordinator.failover_cause import FailoverCause
 from coordinator.monitor.failover_policy import STALLED_MS
 from coordinator.records import EventRecord
+from deploy.operations.outage_model import (
+    ACTIONS,
+    ClusterOutage,
+    OutageAccount,
+    RecordedFault,
+    SiteLayout,
+    StatePeriod,
+)
+from deploy.operations.outage_repairs import list_repairs
 from deploy.topology import Topology
 from kessai_wire.values import Service
+
+__all__ = ["EVICTION", "IN_SYNC", "OutageAccount", "account_for", "lay_out_sites"]
 
 IN_SYNC: Final = "in sync"
 EVICTION: Final = "eviction"
 
-ACTIONS: Final = {
-    "kill-requested": "kill",
-    "freeze-requested": "freeze",
-    "stop-requested": "stop",
-    "restart-requested": "restart",
-}
 _STOPPING_ACTIONS: Final = ("kill", "freeze", "stop", "halt")
 
 _TRANSFER_MS: Final = 10_000
@@ -40,90 +45,6 @@ _CLOCKS_MS: Final = 3_000
 
 _MIN_WITNESSES: Final = 2
 """A single coordinator that cannot reach the active site may itself be cut off."""
-
-
-@dataclass(frozen=True, slots=True)
-class SiteLayout:
-    """A site's processes, and the services that it lacks while it is active."""
-
-    name: str
-    nodes: tuple[str, ...]
-    processes: tuple[str, ...]
-    missing_services: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class RecordedFault:
-    """Something that hit `processes`: "kill", "freeze", "stop", "restart", "halt" or a drill's.
-
-    `site` is set if it hit every node of that site. `repaired_ms` is when it was undone.
-    If it `is_shared`, `processes` names something on which all depend, such as a link.
-    """
-
-    at_ms: int
-    action: str
-    processes: tuple[str, ...]
-    site: str = ""
-    repaired_ms: int | None = None
-    is_shared: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterOutage:
-    """A time in which no leader served, whether planned or not.
-
-    `began_ms` is None if no event dates the start. While the outage lasts, `ended_ms` is None, and
-    `leader` and `site` are empty unless the leader stayed. `downtime_ms` is the time between the
-    two, unless the terminals measured it.
-
-    `faults` is empty if no cause was recorded. `symptom` is what the cluster noticed: a
-    `FailoverCause`, the cause in a `failover` event, or `EVICTION`. `transfer` is set if the leader
-    handed over: "requested", "slow", or "unexplained". `wait` names a deliberate delay of
-    `wait_ms`: "cooldown", "grace", or "operator", which has no length.
-    """
-
-    began_ms: int | None
-    ended_ms: int | None
-    downtime_ms: float | None
-    previous_leader: str
-    leader: str
-    previous_site: str
-    site: str
-    faults: tuple[RecordedFault, ...] = ()
-    symptom: str = ""
-    transfer: str = ""
-    wait: str = ""
-    wait_ms: int = 0
-    missing_services: tuple[str, ...] = ()
-
-    @property
-    def at_ms(self) -> int:
-        """The outage's start or, if that is unknown, its end."""
-        return self.began_ms if self.began_ms is not None else self.ended_ms or 0
-
-
-@dataclass(frozen=True, slots=True)
-class StatePeriod:
-    """The time for which a node led, or a replication mode held."""
-
-    from_ms: int
-    until_ms: int
-    name: str
-
-
-@dataclass(frozen=True, slots=True)
-class OutageAccount:
-    """What happened in a range of time.
-
-    `one_site_ms` is the time in which payments were stored in only one of two sites. The account
-    is not `is_complete` if the cluster had already dropped the range's first events.
-    """
-
-    outages: tuple[ClusterOutage, ...] = ()
-    leaders: tuple[StatePeriod, ...] = ()
-    modes: tuple[StatePeriod, ...] = ()
-    one_site_ms: int = 0
-    is_complete: bool = True
 
 
 @dataclass(slots=True)
@@ -190,7 +111,8 @@ def account_for(
     if len(sites) > 1:
         modes = _list_periods(_list_mode_changes(ordered, since_ms, mode), since_ms, until_ms)
     one_site_ms = sum(each.until_ms - each.from_ms for each in modes if each.name != IN_SYNC)
-    return OutageAccount(outages, leaders, modes, one_site_ms)
+    repairs = list_repairs(outages, ordered, sites, until_ms)
+    return OutageAccount(outages, leaders, modes, one_site_ms, repairs=repairs)
 
 
 def _list_mode_changes(

@@ -11,7 +11,8 @@ import msgspec
 
 from coordinator.event_log import EVENTS_KEPT
 from coordinator.records import EventRecord
-from deploy.operations.outages import ClusterOutage, OutageAccount, SiteLayout, account_for
+from deploy.operations.outage_model import ClusterOutage, OutageAccount, SiteLayout
+from deploy.operations.outages import account_for
 from loadtest.client.history import History
 from loadtest.evidence import bundle
 from loadtest.evidence.cluster_health import ClusterHealth, ClusterState
@@ -55,7 +56,8 @@ def read_account(
     )
     account = with_stalls(account, events, recorded.sites, history, figures)
     is_complete = len(events) < EVENTS_KEPT or events[0].at_ms <= 0
-    return with_measured_downtime(replace(account, is_complete=is_complete), history, figures)
+    account = replace(account, is_complete=is_complete, zero_unix_ms=began_ms)
+    return with_measured_downtime(account, history, figures)
 
 
 def with_measured_downtime(

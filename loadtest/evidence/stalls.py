@@ -1,26 +1,27 @@
-"""Finds the outages of a load test in which the leader stayed, such as the loss of its followers.
+"""Finds the outages of a load or a drill in which the leader stayed, such as a lost standby.
 
 The cluster's events do not date these, so the terminals do. A stall of their payments counts only
-if a command hit a node as it began, or if the leader evicted a replica during it. Any other stall
-may be an overload, or a pause of the load generator.
+if a command or a drill's fault hit a node or shared equipment as it began, or if the leader evicted
+a replica during it. Any other stall may be an overload, or a pause of the load generator.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
 from coordinator.records import EventRecord
 from deploy.downtime import list_stalls_of_sorted
-from deploy.operations.outages import (
+from deploy.operations.outage_model import (
     ACTIONS,
-    EVICTION,
     ClusterOutage,
     OutageAccount,
     RecordedFault,
     SiteLayout,
 )
+from deploy.operations.outage_repairs import list_repairs
+from deploy.operations.outages import EVICTION
 from loadtest.client.history import History
 from loadtest.evidence.downtime import sort_waits
 from loadtest.evidence.metrics import Figures, tally
@@ -38,10 +39,15 @@ def with_stalls(
     sites: Sequence[SiteLayout],
     history: History,
     figures: Figures,
+    injected: Iterable[RecordedFault] = (),
 ) -> OutageAccount:
-    """Add these outages to an account. All times count from the start of the load."""
+    """Add these outages to an account. All times count from the start of the load.
+
+    `injected` are a drill's faults, which the cluster does not record.
+    """
+    events = sorted(events, key=lambda event: event.at_ms)
     told_ms = {fault.at_ms for outage in account.outages for fault in outage.faults}
-    faults = [fault for fault in _list_faults(events, sites) if fault.at_ms not in told_ms]
+    faults = [each for each in _list_faults(events, sites, injected) if each.at_ms not in told_ms]
     evictions_ms = [
         event.at_ms
         for event in events
@@ -72,19 +78,26 @@ def with_stalls(
                     symptom=EVICTION if has_eviction else "",
                 )
             )
-    return replace(account, outages=tuple(sorted(outages, key=lambda outage: outage.at_ms)))
+    outages.sort(key=lambda outage: outage.at_ms)
+    repairs = list_repairs(outages, events, sites, round(figures.stopped_ms - figures.began_ms))
+    return replace(account, outages=tuple(outages), repairs=repairs)
 
 
 def _list_faults(
-    events: Sequence[EventRecord], sites: Sequence[SiteLayout]
+    events: Sequence[EventRecord], sites: Sequence[SiteLayout], injected: Iterable[RecordedFault]
 ) -> Iterator[RecordedFault]:
-    """Yield the commands that hit any node."""
+    """Yield the commands and the injected faults that hit any node or shared equipment, in turn."""
     nodes = {node for site in sites for node in site.nodes}
-    for event in events:
-        processes = tuple(event.why.split(", "))
-        if event.kind in ACTIONS and not nodes.isdisjoint(processes):
-            site = next((each.name for each in sites if set(each.processes) == set(processes)), "")
-            yield RecordedFault(event.at_ms, ACTIONS[event.kind], processes, site)
+    commands = [
+        RecordedFault(event.at_ms, ACTIONS[event.kind], tuple(event.why.split(", ")))
+        for event in events
+        if event.kind in ACTIONS
+    ]
+    for fault in sorted([*commands, *injected], key=lambda fault: fault.at_ms):
+        victims = set(fault.processes)
+        if fault.is_shared or victims & nodes:
+            site = next((each.name for each in sites if set(each.processes) == victims), "")
+            yield replace(fault, site=site)
 
 
 def _select_causes(

@@ -11,7 +11,7 @@ import msgspec
 
 from coordinator.runtime.garbage import tune_garbage_collector
 from deploy.downtime import OUTAGE_MS
-from deploy.operations.outages import OutageAccount
+from deploy.operations.outage_model import OutageAccount
 from loadtest.checkers import Finding, Verdict, combine_verdicts, run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History

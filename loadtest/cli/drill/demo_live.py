@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from coordinator.records import EventRecord
 from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import print_json
 from deploy.cli.language import tr
@@ -27,6 +28,7 @@ from deploy.local.open import Kind, enter, opened
 from deploy.local.program import end_all
 from deploy.local.run_link import DEMO
 from deploy.local.started import CLUSTERS
+from deploy.operations.outage_repairs import LIVE_DEMO
 from deploy.signals import outlive_terminal
 from deploy.state import COMMAND, STATE
 from deploy.topology import Topology
@@ -36,14 +38,16 @@ from loadtest.cli.load_targets import ClusterTarget
 from loadtest.cli.output import explain, is_explaining, load_verdict_lines
 from loadtest.cli.watch import start_console
 from loadtest.client.request import JST
+from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
+from loadtest.evidence.cluster_events import CLUSTER_EVENTS, ClusterEvents
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.criteria import Criteria
 from loadtest.gate.health import observe
 from loadtest.gate.result import LoadResult
 from loadtest.gate.run import run_load_test
 from loadtest.load.generator import Generator
-from loadtest.load.plan import Progress
+from loadtest.load.plan import LoadPlan, Progress
 from loadtest.load.schedule import CATALOGUE, MAX_TERMINALS
 from loadtest.load.verdict import LoadThresholds
 from loadtest.reports import load_test
@@ -52,6 +56,7 @@ from loadtest.reports.words import filled, word
 from loadtest.runs.folders import create_evidence_folder, link_cluster, reserve_cluster_folder
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.repair import repair
+from loadtest.runs.seal import write_json
 
 _LIGHT_RATE: Final = 20.0
 _POLL_INTERVAL_S: Final = 0.5
@@ -110,6 +115,7 @@ class _Session(ClusterTarget):
         self._root = root
         self._url = url
         self._elapsed_s = 0.0
+        self._repairs: list[EventRecord] = []
 
     def _open(self) -> Cluster:
         return self.cluster
@@ -135,6 +141,15 @@ class _Session(ClusterTarget):
         except KeyboardInterrupt:  # a load test would wait for a cluster that may be down
             raise Interrupted(_STOPPED_EARLY) from None
         return round(self._elapsed_s)
+
+    def collect(self, plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter) -> None:
+        """Collect a load test's evidence, and add the demo's own repair to the cluster's events."""
+        super().collect(plan, criteria, reporter)
+        file = Path(plan.history).parent / CLUSTER_EVENTS
+        if self._repairs and file.exists():
+            recorded = bundle.read_json(file, ClusterEvents)
+            events = sorted([*recorded.events, *self._repairs], key=lambda event: event.at_ms)
+            write_json(file, replace(recorded, events=tuple(events)))
 
     def _invite(self) -> None:
         topology = self.cluster.topology
@@ -171,8 +186,13 @@ class _Session(ClusterTarget):
 
     def _repair(self) -> None:
         self.log(f"\n{tr(*word('live_repairing'))}")
+        cluster, began_ms = self.cluster, round(time.time() * 1000)
         try:
-            repair(self.cluster, self.log)
+            working = [name for name in cluster.running() if not cluster.is_paused(name)]
+            repair(cluster, self.log)
+            # It is not recorded in etcd, which may have been down when the repair began.
+            if revived := ", ".join(name for name in cluster.running() if name not in working):
+                self._repairs.append(EventRecord(began_ms, LIVE_DEMO, "", "started", 0, 0, revived))
         except ClusterError as problem:  # the check decides what can still be shown
             self.log(f"warning: the repair is incomplete: {problem}")
         observe(self.cluster, _ALARMS_CLEAR_S)

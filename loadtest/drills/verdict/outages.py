@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from coordinator.records import EventRecord
 from deploy.clusters.interface import SITE
 from deploy.clusters.live import process_names
-from deploy.operations.outages import (
-    IN_SYNC,
-    OutageAccount,
-    RecordedFault,
-    account_for,
-    lay_out_sites,
-)
+from deploy.operations.outage_model import OutageAccount, RecordedFault
+from deploy.operations.outages import IN_SYNC, account_for, lay_out_sites
 from deploy.topology import Topology
 from loadtest.client.history import History
 from loadtest.evidence.cluster_events import with_measured_downtime
+from loadtest.evidence.errors import find_unix_at_zero_ms
 from loadtest.evidence.events import OPERATION, AnyEvent, Entry, Healed, Injected, Operated
 from loadtest.evidence.metrics import Figures
+from loadtest.evidence.stalls import with_stalls
 
 _REQUESTS: Final = {"handover": "handover-requested", "switch": "switch-asked"}
 """The steps that stand for an operator's commands, and the events of those commands."""
@@ -39,10 +37,13 @@ def measure_outages(
     if figures is None or topology is None or topology.postgres:
         return None
     # Later entries are from the cluster's shutdown.
-    logged = (each for each in process_logs if each.at_ms <= figures.stopped_ms)
-    account = account_for_drill(
-        logged, drill_events, topology, figures.began_ms, figures.stopped_ms
-    )
+    logged = [each for each in process_logs if each.at_ms <= figures.stopped_ms]
+    began_ms = figures.began_ms
+    account = account_for_drill(logged, drill_events, topology, began_ms, figures.stopped_ms)
+    events = _list_events(logged, drill_events, began_ms)
+    injected = _list_faults(drill_events, topology, began_ms)
+    account = with_stalls(account, events, lay_out_sites(topology), history, figures, injected)
+    account = replace(account, zero_unix_ms=round(find_unix_at_zero_ms(history) + began_ms))
     return with_measured_downtime(account, history, figures)
 
 
@@ -54,12 +55,30 @@ def account_for_drill(
     stopped_ms: float,
 ) -> OutageAccount:
     """Return the outages in milliseconds since the load began."""
+    events = _list_events(logged, drill_events, began_ms)
+    mode = ""
+    if not any("mode" in event.facts and event.at_ms <= 0 for event in events):
+        mode = "batches" if any(site.batch_every_ms for site in topology.sites) else IN_SYNC
+    return account_for(
+        events,
+        lay_out_sites(topology),
+        0,
+        round(stopped_ms - began_ms),
+        mode=mode,
+        injected=_list_faults(drill_events, topology, began_ms),
+    )
+
+
+def _list_events(
+    logged: Iterable[Entry], drill_events: Sequence[AnyEvent], began_ms: float
+) -> list[EventRecord]:
+    """Return the events that the cluster would have recorded, timed from the start of the load."""
     requests = [
         Entry(event.at_ms, _REQUESTS[event.fault])
         for event in drill_events
         if isinstance(event, Injected) and event.fault in _REQUESTS
     ]
-    events = [
+    return [
         EventRecord(
             at_ms=round(entry.at_ms - began_ms),
             source=entry.who,
@@ -72,17 +91,6 @@ def account_for_drill(
         )
         for entry in (*logged, *requests)
     ]
-    mode = ""
-    if not any("mode" in event.facts and event.at_ms <= 0 for event in events):
-        mode = "batches" if any(site.batch_every_ms for site in topology.sites) else IN_SYNC
-    return account_for(
-        events,
-        lay_out_sites(topology),
-        0,
-        round(stopped_ms - began_ms),
-        mode=mode,
-        injected=_list_faults(drill_events, topology, began_ms),
-    )
 
 
 def _list_faults(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
-from deploy.operations.outages import OutageAccount
+from deploy.operations.outage_model import OutageAccount
 from loadtest.checkers import Finding
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics

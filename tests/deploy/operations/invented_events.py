@@ -1,7 +1,7 @@
 """The events that a cluster with two sites records in its outages."""
 
 from coordinator.records import EventRecord
-from deploy.operations.outages import SiteLayout
+from deploy.operations.outage_model import SiteLayout
 
 SITES = (
     SiteLayout("a", ("a1", "a2", "a3"), ("e1", "a1", "a2", "a3", "ca")),

@@ -5,8 +5,10 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
+from deploy.operations.outage_model import RecordedFault
+from deploy.operations.outage_repairs import LIVE_DEMO
 from deploy.operations.outage_text import tell
-from deploy.operations.outages import RecordedFault, account_for
+from deploy.operations.outages import account_for
 from tests.deploy.operations.invented_events import SITES, command, event, site_loss, takeover
 
 START = [event(-5000, "a1", "serving"), event(-4000, "a1", "in-sync", mode="in sync")]
@@ -180,7 +182,8 @@ def test_slow_leader_is_not_explained_by_an_abandoned_restart():
 
 def test_command_on_both_sites_is_not_told_as_the_loss_of_one():
     everything = "e1, e2, a1, a2, a3, b1, b2, b3, ca, cb"
-    assert f"killed {everything}." in story_of(account_of(command(1000, "kill", everything)))
+    story = story_of(account_of(command(1000, "kill", everything)))
+    assert "killed e1, e2, a1 (the leader), a2, a3, b1, b2, b3, ca, cb." in story
 
 
 def test_old_vote_of_a_coordinator_that_is_cut_off_says_nothing_of_a_leaders_crash():
@@ -230,3 +233,51 @@ def test_stop_of_everything_is_over_once_the_cluster_is_up_again(up_ms):
         event(up_ms + 200, "sato@ops", "started", "a1, a2, a3"),
     )
     assert [each.ended_ms for each in account.outages] == [up_ms]
+
+
+@pytest.mark.parametrize(
+    ("targets", "told"),
+    [("a1", "killed a1 (the leader)."), ("a3, a1", "killed a3, a1 (the leader).")],
+)
+def test_story_says_which_victim_was_the_leader(targets, told):
+    assert told in story_of(
+        account_of(command(1000, "kill", targets), *takeover(1200, "a1", "a2", 200))
+    )
+
+
+def switchover(at_ms, previous, leader):
+    return [
+        event(at_ms - 100, "sato@ops", "switch-asked"),
+        event(at_ms, previous, "switch", to=leader),
+        event(at_ms + 60, leader, "serving"),
+    ]
+
+
+def test_switchover_is_told_as_planned_and_as_a_failback_only_after_a_failover():
+    alone = story_of(account_of(*switchover(9000, "a1", "b1")))
+    assert "began a planned switchover to site b." in alone
+    back = story_of(account_of(*site_loss(1000, 1700, "a1", "b1"), *switchover(9000, "b1", "a1")))
+    assert "began a planned switchover back to site a (a failback)." in back
+    assert "Of these 2 outages, 1 was planned." in back
+
+
+def test_repairs_are_told_in_order_between_the_outages():
+    site_a = "e1, a1, a2, a3, ca"
+    account = account_of(
+        command(1000, "kill", site_a),
+        *site_loss(1000, 1700, "a1", "b1"),
+        command(5000, "restart", site_a),
+        command(6000, "restart", "a2"),  # it was running
+        command(8000, "freeze", "b1"),
+        *takeover(8200, "b1", "b2", 200),
+        event(9000, LIVE_DEMO, "started", "b1"),
+    )
+    _, restart, _, ending, *_ = (paragraph.en for paragraph in tell(account))
+    assert restart == "At 5.0 s, an operator brought back all of site a."
+    assert ending.startswith("At 9.0 s, the live demo ended and brought back b1, which had not")
+
+
+def test_restart_that_begins_an_outage_or_follows_the_range_is_no_repair():
+    events = command(1000, "restart", "a1"), *takeover(1200, "a1", "a2", 200)
+    late = command(2000, "kill", "a2"), *takeover(2200, "a2", "a3", 200)
+    assert account_of(*events, *late, command(200_000, "restart", "a2")).repairs == ()

@@ -9,9 +9,10 @@ from deploy.operations.outage_text import DRILL, tell
 from deploy.topology import DEFAULT, find, load
 from loadtest.cli.drill.execution import runs_as_json
 from loadtest.cli.output import show
+from loadtest.client.history import gathered
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict import record
-from loadtest.drills.verdict.outages import account_for_drill
+from loadtest.drills.verdict.outages import account_for_drill, measure_outages
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.events import Entry, Healed, Injected, RateChanged
 from loadtest.reports import page
@@ -19,7 +20,7 @@ from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from tests.deploy.operations.invented_events import event, site_loss
 from tests.loadtest import sample_drill
-from tests.loadtest.invented_runs import judge_drill, sales
+from tests.loadtest.invented_runs import Sent, judge_drill, list_lines, sales
 
 
 def story_of(steps, events):
@@ -101,3 +102,31 @@ def test_verdict_without_an_account_still_verifies_and_its_page_has_one(evidence
     assert earlier.verdict.outage_account is None
     assert not verify(drill_evidence).differences
     assert build(earlier).outage_account == evidence.verdict.outage_account
+
+
+def test_repair_of_a_cause_is_told():
+    events = [event(0, "a1", "serving"), *site_loss(4000, 4700, "a1", "b1")]
+    story = story_of([*fault(4000, 9000, "kill", "site:a")], events)
+    assert story[1] == "At 8.0 s, the drill brought back all of site a."
+
+
+@pytest.mark.parametrize(
+    ("injected", "told"),
+    [
+        (Injected(1, "kill", ("a2", "a3"), at_ms=3950), "the drill killed a2, a3."),
+        (Injected(1, "pause", ("site:b",), at_ms=3950), "froze all of site b (the standby)."),
+        (Injected(1, "cut", ("between-sites",), at_ms=3950), '"cut" into between-sites'),
+        (Injected(1, "kill", ("a2",), at_ms=1000), None),
+        (Injected(1, "kill", ("cw",), at_ms=3950), None),
+    ],
+    ids=["followers", "standby", "link", "long before", "coordinator"],
+)
+def test_outage_in_which_the_leader_stayed_is_told_with_its_fault(injected, told):
+    waits_ms = {at_ms: 4900 - at_ms for at_ms in range(4000, 4900, 100)}
+    requests = [Sent(at, wait_ms=waits_ms.get(at, 20)) for at in range(0, 10_000, 100)]
+    figures = judge_drill(requests).figures
+    logged = [Entry(-500, "serving", node="a1")]
+    history = gathered(list_lines(requests))
+    account = measure_outages(logged, [injected], load(DEFAULT), history, figures)
+    assert [each.downtime_ms for each in account.outages] == [figures.longest_gap_ms] * bool(told)
+    assert not told or told in tell(account, actor=DRILL)[0].en

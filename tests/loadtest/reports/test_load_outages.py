@@ -98,3 +98,9 @@ def test_run_that_ends_without_a_quorum_has_an_outage_without_an_end(tmp_path):
     (outage,) = report.result.outage_account.outages
     assert (outage.ended_ms, outage.downtime_ms) == (None, None)
     assert "Payments had not resumed" in page
+
+
+def test_story_gives_the_clock_time_from_which_it_counts(tmp_path):
+    assert (
+        "start of the load, at 1970-01-01T09:00:00.000+09:00" in report_on(tmp_path, SITE_LOSS)[1]
+    )
