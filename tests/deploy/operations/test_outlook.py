@@ -287,6 +287,27 @@ def test_no_failover_is_advised_while_a_coordinator_sees_the_leader_serve():
     assert document(without("a1 a2 a3", nodes=serving))["outage"] is None
 
 
+@pytest.mark.parametrize(
+    ("silent_ms", "is_down"),
+    [((2000, 2000), True), ((2000, 9000), False), ((9000, 9000), False), ((2000,), False)],
+)
+def test_cooldown_is_named_once_two_coordinators_lost_the_leader_after_its_last_sighting(
+    silent_ms, is_down
+):
+    cluster = without(SITE_A)
+    serving = (NodeObservation("a1", "a", Reach.SERVES, 9000),)
+    reports = [report("a", at_ms=cluster.at_ms - 3000, nodes=serving, failover_ms=15_000)]
+    for place, for_ms in zip(("b", "witness"), silent_ms, strict=False):
+        silent = (NodeObservation("a1", "a", Reach.SILENT, for_ms),)
+        reports.append(report(place, nodes=silent, failover_ms=17_500))
+    cluster = replace(cluster, records=replace(cluster.records, reports=tuple(reports)))
+    outage = document(cluster)["outage"]
+    assert (outage is not None) is is_down
+    if is_down:
+        assert (outage["obstacles"], outage["wait_ms"]) == (["cooldown"], 12_000)
+        assert outage["runbook"].endswith("active-site-lost.md")
+
+
 def test_forced_failover_is_not_advised_to_empty_nodes():
     cluster = without(SITE_A, configuration=DEGRADED)
     empty = {name: node and replace(node, last_index=0) for name, node in cluster.statuses.items()}
