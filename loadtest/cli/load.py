@@ -79,7 +79,7 @@ from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports.junit import describe_scope, load_junit_xml
 from loadtest.reports.latency_text import format_table
 from loadtest.reports.load_plots import save_plots
-from loadtest.reports.load_text import list_counts, list_load_details
+from loadtest.reports.load_text import describe_health, list_counts, list_load_details
 from loadtest.reports.request_tables import step_table, type_table
 from loadtest.runs.progress import ProgressReporter
 
@@ -349,7 +349,7 @@ def _summarise(
     yield from (translate(*line) for line in list_counts(figures))
     yield f"{translate('sent by', '送信元:')} {plan.describe_terminals()}"
     if result.cluster:
-        yield translate(*result.cluster.wording)
+        yield translate(*describe_health(result))
     if explanation := explain(result, translate):
         yield f"\n{explanation}\n"
     yield from (translate(*line) for line in list_load_details(result))

@@ -127,7 +127,7 @@ def explain(
 
 
 def load_verdict_lines(result: LoadResult, run: str = "latest", next_step: str = "") -> list[str]:
-    """Format a load test's checks, ending with those that failed, the next step and the verdict.
+    """Format a load test's checks with the failed ones last, the next step, outages and verdict.
 
     An inconclusive verdict's reason has the checks without a result, so they appear only there.
     """
@@ -144,12 +144,13 @@ def load_verdict_lines(result: LoadResult, run: str = "latest", next_step: str =
     if scope:
         scope.append("")
     if story := [tr(*paragraph) for paragraph in tell(result.outage_account)]:
-        scope = [*story, "", *scope]
+        story = ["", *story, ""]
     return [
         *scope,
         *_format_rows([to_row(result, check) for check in checks]),
         "",
         next_step or _describe_next_step(run),
+        *story,
         f"{_name_ruling(result.ruling)}: {tr(*conclude_load_test(result))}",
     ]
 

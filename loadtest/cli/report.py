@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -42,6 +42,7 @@ from loadtest.reports.later_listing import read_row
 from loadtest.reports.load_plots import save_plots
 from loadtest.reports.model import DrillReport, ListingRow
 from loadtest.reports.rehearsal import ROLLBACK, summarise_rehearsal
+from loadtest.reports.words import filled
 from loadtest.runs.seal import EVENTS, VERDICT, VerificationResult, check_seal
 
 _SHOWN: Final = 20
@@ -152,15 +153,19 @@ def report(
             folder = _folder(name, needs_drill=len(folders) > 1)
             if later_listing.is_later_listing(folder):
                 listings.append(read_row(folder))
+                _warn_if_altered(folder, listings[-1].altered)
                 continue
             if is_load_test(folder):
                 if len(folders) > 1:
                     raise CannotRunError(f"{folder} is a load test, which needs its own report")
                 refuse_options({"note", "rollback"}, "needs the evidence of a drill")
-                load_test.write(load_test.read(folder, _say), out)
+                load_report = load_test.read(folder, _say)
+                load_test.write(load_report, out)
+                _warn_if_altered(folder, load_report.altered)
                 _announce(out, f"1 load test ({folder.name})", as_json)
                 return
             reports.append(build(record.read(folder), bundle.altered(folder)))
+            _warn_if_altered(folder, reports[-1].altered)
         except EvidenceError as problem:
             raise CannotRunError(f"cannot be read: {problem}") from problem
     if not reports:
@@ -178,6 +183,11 @@ def report(
     page.write(replace(comparison, rehearsal=summarise_rehearsal(comparison, rollback)), out)
     content = f"1 drill ({reports[0].folder})" if len(reports) == 1 else f"{len(reports)} drills"
     _announce(out, content, as_json)
+
+
+def _warn_if_altered(folder: Path, altered: Collection[str]) -> None:
+    if altered:
+        _say(tr(*filled("report_altered", str(folder), ", ".join(altered))))
 
 
 def _announce(out: Path, content: str, as_json: bool) -> None:

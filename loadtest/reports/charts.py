@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import groupby, pairwise
+from itertools import groupby, pairwise, product
 from typing import Final
 
 from deploy.bilingual import BilingualText, same
@@ -76,9 +76,10 @@ class PlotFrame:
 
 
 class Chart:
-    """The scales and lanes of a drill's timeline chart."""
+    """The scales and lanes of a drill's timeline chart. `text_scale` widens the labels."""
 
-    def __init__(self, timeline: Timeline) -> None:
+    def __init__(self, timeline: Timeline, text_scale: float = 1.0) -> None:
+        self.text_scale = text_scale
         seconds = timeline.scaled_to or timeline.seconds
         self.length_s = max(timeline.length_s, 1.0)
         self.step_s = round_step(self.length_s / 10.0)
@@ -92,7 +93,7 @@ class Chart:
         self.decades = range(
             least, max(least + 1, math.ceil(math.log10(max(waits, default=10.0)))) + 1
         )
-        self.lanes = tuple(lanes_of(timeline))
+        self.lanes = tuple(lanes_of(timeline, text_scale))
         self.plots = tuple(
             PlotFrame.of(plot, LANES + PLOT * number + 14)
             for number, plot in enumerate(timeline.plots)
@@ -164,7 +165,7 @@ def label_width(label: BilingualText) -> int:
     return 7 * len(label.en) + 12
 
 
-def lanes_of(timeline: Timeline) -> Iterator[Lane]:
+def lanes_of(timeline: Timeline, text_scale: float = 1.0) -> Iterator[Lane]:
     """Yield the rows of bars in the timeline chart: leaders, warm-up, replication mode, faults."""
     if timeline.knows_leaders:
         terms = (
@@ -174,14 +175,11 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
     if timeline.calibrated_s:
         ramp = Bar(0.0, timeline.calibrated_s, "reign", word("calibration"))
         yield Lane(word("lane_load"), (ramp,))
-    if timeline.modes:
-        stood = (
-            Bar(each.from_s, each.until_s, each.kind, word(each.kind)) for each in timeline.modes
-        )
-        yield Lane(word("lane_mode"), tuple(stood))
+    if modes := tuple(_list_mode_bars(timeline)):
+        yield Lane(word("lane_mode"), modes)
     is_planned = all(each.kind == OPERATION for each in timeline.faults)
     name = word("lane_operations" if is_planned else "lane_faults")
-    for number, spans in enumerate(_pack_into_rows(timeline)):
+    for number, spans in enumerate(_pack_into_rows(timeline, text_scale)):
         done = (
             Bar(
                 each.from_s,
@@ -200,13 +198,22 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
         yield Lane(word(f"mark_{kind}"), tuple(bars))
 
 
+def _list_mode_bars(timeline: Timeline) -> Iterator[Bar]:
+    """Yield the replication modes while a node led. Without a leader, nothing is replicated."""
+    for mode, term in product(timeline.modes, timeline.reigns):
+        from_s = max(mode.from_s, term.from_s)
+        until_s = min((s for s in (mode.until_s, term.until_s) if s is not None), default=None)
+        if until_s is None or from_s < until_s:
+            yield Bar(from_s, until_s, mode.kind, word(mode.kind))
+
+
 def _label_term(term: LeaderTerm) -> BilingualText:
     return filled("leader_term", term.node, term.epoch) if term.epoch else same(term.node)
 
 
-def _pack_into_rows(timeline: Timeline) -> list[list[Span]]:
+def _pack_into_rows(timeline: Timeline, text_scale: float) -> list[list[Span]]:
     """Pack the faults into rows so that their labels do not overlap."""
-    unit_s = timeline.length_s / (RIGHT - LEFT)
+    unit_s = text_scale * timeline.length_s / (RIGHT - LEFT)
     rows: list[list[Span]] = []
     for span in sorted(timeline.faults, key=lambda each: each.from_s):
         for row in rows:

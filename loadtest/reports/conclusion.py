@@ -18,10 +18,14 @@ from loadtest.reports.words import filled
 from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.text import label_checker
+from loadtest.verdicts.text import format_value, label_checker
 from loadtest.verdicts.words import phrase
 
 _NAMED_HARMS: Final = 2
+_NOUNS: Final = {
+    Metric.REFUSED_PERCENT: "the refusal rate",
+    Metric.DECLINED_PERCENT: "the decline rate",
+}
 
 
 def describe_harms(findings: Sequence[Finding], losses: Sequence[Loss]) -> BilingualText | None:
@@ -83,6 +87,23 @@ def describe_backlog(
         yield filled("backlog_ongoing", backlog.final_wait_ms / 1000)
     elif wait_ms > far_above_ms:
         yield filled("backlog_long", wait_ms / 1000, backlog.longest_ms / 1000)
+
+
+def describe_failed_requests(figures: Figures) -> Iterator[BilingualText]:
+    """Yield a sentence for the requests that timed out, and one for those that were refused."""
+    timeouts = "errors_reversed" if figures.reversed else "errors_timed_out"
+    for key, count in ((timeouts, figures.failed), ("errors_refused", figures.refused)):
+        if count:
+            share = format_value(Metric.ERROR_PERCENT, 100 * count / max(1, figures.slots))
+            requests = BilingualText(count_of(count, "request"), f"{count:,} 件")
+            yield filled(key, requests, share, figures.reversed)
+
+
+def name_limit(metric: Metric | None, label: BilingualText) -> BilingualText:
+    """Turn the label of a metric's row into a noun phrase, to follow "the limit for"."""
+    if metric not in _NOUNS:
+        return label
+    return BilingualText(label.en.replace(metric.label.en, _NOUNS[metric], 1), label.ja)
 
 
 def conclude(facts: Iterable[BilingualText | None], errors: Sequence[ErrorCount]) -> BilingualText:

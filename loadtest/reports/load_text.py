@@ -13,8 +13,10 @@ from loadtest.reports.conclusion import (
     conclude,
     describe_backlog,
     describe_error,
+    describe_failed_requests,
     describe_harms,
     describe_service,
+    name_limit,
 )
 from loadtest.reports.peak_text import describe_peak
 from loadtest.reports.request_tables import format_rate, label_type
@@ -46,6 +48,9 @@ def conclude_load_test(result: LoadResult) -> BilingualText:
         rate = paragraph([rate, filled("load_longest_downtime", downtime_s)])
     if not (result.interrupted or result.unfinished):  # their last requests were cut off
         rate = paragraph([rate, *describe_backlog(result.backlog, result.figures)])
+        # A ramp overloads on purpose, and a user's own system has a count of affected customers.
+        if not (result.steps or result.impact):
+            rate = paragraph([rate, *describe_failed_requests(result.figures)])
     if result.ruling is Ruling.PASS:
         return paragraph([rate, conclude([_describe_charges(result), remark], ())])
     if result.ruling is Ruling.INCONCLUSIVE:
@@ -102,7 +107,11 @@ def _describe_miss(result: LoadResult) -> BilingualText | None:
         return phrase("scenario_failed")
     if outage := next(describe_service(missed, result.figures, result.impact), None):
         return outage
-    labels = [label_check(check) for check in missed if check.metric is not Metric.VIOLATIONS]
+    labels = [
+        name_limit(check.metric, label_check(check))
+        for check in missed
+        if check.metric is not Metric.VIOLATIONS
+    ]
     if not missed:  # evidence before format 6
         labels = [same(check.name) for check in result.checks if check.ruling is Ruling.FAIL]
     if not labels:

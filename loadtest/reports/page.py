@@ -30,7 +30,7 @@ from loadtest.reports.request_tables import type_table
 from loadtest.reports.scales import share_scales
 from loadtest.reports.tiles import list_tiles
 from loadtest.reports.usage_panels import build_panels
-from loadtest.reports.words import as_heading, fault_label, filled, word
+from loadtest.reports.words import as_heading, fault_label, filled, label_resolution, word
 from loadtest.verdicts.customer_text import describe_affected
 from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.loss_text import describe_loss, point_to_causes
@@ -137,6 +137,7 @@ def environment(*folders: Path) -> jinja2.Environment:
         capacity_table=capacity_table,
         chart_capacity=chart_capacity,
         type_table=type_table,
+        label_resolution=label_resolution,
         share_scales=share_scales,
         as_heading=as_heading,
         bilingual=BilingualText,

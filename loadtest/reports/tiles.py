@@ -10,6 +10,7 @@ from loadtest.checkers import Finding
 from loadtest.client.services import OFFERED
 from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.losses import Loss
+from loadtest.evidence.metrics import Figures
 from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.compare import count, seconds
@@ -33,6 +34,7 @@ class Tile(NamedTuple):
     value: str
     limit: str = ""
     is_bad: bool = False
+    note: BilingualText | None = None
 
 
 def list_tiles(report: DrillReport) -> Iterator[Tile]:
@@ -81,8 +83,8 @@ def list_load_tiles(result: LoadResult) -> Iterator[Tile]:
                 yield Tile(label, format_value(metric, value))
     elif total:
         tiles = _rate_tiles(total.offered_per_s, total.served_per_s)
-        for metric in (*PERCENTILES, Metric.ERROR_PERCENT):
-            tiles.append(_metric_tile(metric, total.read(metric), checks))
+        tiles += [_metric_tile(metric, total.read(metric), checks) for metric in PERCENTILES]
+        tiles.append(_error_tile(total.read(Metric.ERROR_PERCENT), result.figures, checks))
         if result.peak:
             yield from _peak_tiles(result.peak)
             tiles = [tile._replace(label=filled("in_the_whole_run", tile.label)) for tile in tiles]
@@ -96,6 +98,14 @@ def list_load_tiles(result: LoadResult) -> Iterator[Tile]:
             if tile.limit or result.was_disturbed or backlog.longest_ms > SLOW_MS:
                 yield tile
     yield from _harm_tiles(result.findings, result.losses)
+
+
+def _error_tile(percent: float | None, figures: Figures, checks: Sequence[MeasuredCheck]) -> Tile:
+    """Name the kinds of error, because the row of refusals counts only one of them."""
+    tile = _metric_tile(Metric.ERROR_PERCENT, percent, checks)
+    if not figures.failed:
+        return tile
+    return tile._replace(note=filled("errors_split", figures.failed, figures.refused))
 
 
 def _backlog_tile(backlog: Backlog, checks: Sequence[MeasuredCheck]) -> Tile:

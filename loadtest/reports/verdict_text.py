@@ -18,8 +18,10 @@ from loadtest.reports.conclusion import (
     conclude,
     describe_backlog,
     describe_error,
+    describe_failed_requests,
     describe_harms,
     describe_service,
+    name_limit,
 )
 from loadtest.reports.request_tables import format_rate
 from loadtest.reports.words import filled, join_words, paragraph
@@ -67,6 +69,8 @@ def _describe_rate(verdict: DrillVerdict) -> Iterator[BilingualText]:
     if verdict.figures and verdict.by_type and is_about_load:
         offered_per_s, served_per_s = sum_rates(verdict.by_type, verdict.figures)
         yield filled("drill_served", format_rate(served_per_s), format_rate(offered_per_s))
+        if not verdict.impact:  # a user's own system has a count of affected customers
+            yield from describe_failed_requests(verdict.figures)
 
 
 def _describe_peaks_alone(verdict: DrillVerdict) -> BilingualText | None:
@@ -135,7 +139,7 @@ def _list_failures(verdict: DrillVerdict) -> Iterator[BilingualText | None]:
     missed = [
         phrase(
             "missed",
-            BilingualText(row.label, row.what_ja),
+            name_limit(row.metric, BilingualText(row.label, row.what_ja)),
             filled("with_threshold", row.value, row.limit),
         )
         for row in verdict.rows

@@ -17,6 +17,13 @@ TABLE: Final[dict[str, BilingualText]] = {
     **{name: BilingualText(*kind.words) for name, kind in FAULTS.items()},
 }
 
+_RESOLUTIONS: Final = {
+    "same key: settled now": "resolved_now",
+    "same key: settled before": "resolved_before",
+    "same key: refused": "resolved_refused",
+    "paid otherwise: reversed": "resolved_reversed",
+}
+
 
 def filled(name: str, *values: object) -> BilingualText:
     """Look up a report text in English and Japanese, and fill in its placeholders."""
@@ -49,6 +56,15 @@ def _target_label(name: str) -> BilingualText:
         )
     place = name.removeprefix(SITE)
     return same(name) if place == name else BilingualText(f"site {place}", f"サイト {place}")
+
+
+def label_resolution(stored: str) -> BilingualText:
+    """Say how a timeout was resolved, given the label in the history. An unknown one is kept."""
+    how = stored.removeprefix("after the load, ")
+    if how not in _RESOLUTIONS:
+        return same(stored)
+    label = word(_RESOLUTIONS[how])
+    return label if how == stored else filled("resolved_after_load", label)
 
 
 def word(name: str) -> BilingualText:

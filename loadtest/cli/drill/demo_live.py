@@ -234,7 +234,7 @@ def _conclude(folder: Path, result: LoadResult, log: _Log, *, as_json: bool) -> 
     page = create_evidence_folder(STATE / "reports", now, "demo") / "report.html"
     load_test.write(report, page)
     lines = []
-    if result.outage_account is None:  # otherwise the verdict's lines begin with the outages
+    if result.outage_account is None:  # otherwise the verdict's lines tell the outages
         lines += ["", *(tr(*label) for _, label in load_test.label_leader_changes(report))]
     if is_explaining():
         lines.append(explain(result, tr))

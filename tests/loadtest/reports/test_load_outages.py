@@ -7,6 +7,8 @@ from loadtest.client.history import Result
 from loadtest.evidence.cluster_events import CLUSTER_EVENTS, ClusterEvents
 from loadtest.evidence.cluster_health import CLUSTER_HEALTH, ClusterHealth, ClusterState
 from loadtest.reports import load_test
+from loadtest.reports.charts import lanes_of
+from loadtest.reports.outage_lanes import to_timeline
 from loadtest.runs.seal import write_json
 from tests.deploy.operations.invented_events import SITES, command, event, site_loss
 from tests.loadtest.invented_runs import Sent, judge_load, sales
@@ -36,10 +38,26 @@ def test_site_loss_is_told_with_the_downtime_that_the_terminals_saw(tmp_path):
     report, page = report_on(tmp_path, SITE_LOSS)
     (outage,) = report.result.outage_account.outages
     assert (outage.began_ms, outage.downtime_ms) == (4000, 900)
-    assert "killed all of site a" in load_verdict_lines(report.result)[0]
+    ending = "\n".join(load_verdict_lines(report.result, next_step="NEXT")).partition("NEXT")[2]
+    assert "killed all of site a" in ending  # after the checks, beside the verdict
     for text in ("killed all of site a", "サイト a 全体", "only one site", 'class="mode_degraded"'):
         assert text in page
     assert "in-sync sets changed" not in page
+
+
+def test_replication_lane_is_empty_while_no_node_leads(tmp_path):
+    account = report_on(tmp_path, SITE_LOSS)[0].result.outage_account
+    _, replication, _ = lanes_of(to_timeline(account, 10.0))
+    bars = [(bar.kind, bar.from_s, bar.until_s) for bar in replication.bars]
+    assert bars[0] == ("mode_in_sync", 0.0, 4.0)
+    assert [(kind, from_s >= 4.7) for kind, from_s, _ in bars[1:]] == [("mode_degraded", True)]
+
+
+def test_short_replication_mode_is_not_labelled_inside_the_outage_after_it(tmp_path):
+    events = [command(200, "kill", "e1, a1, a2, a3, ca"), *site_loss(200, 4700, "a1", "b1")]
+    page = report_on(tmp_path, events)[1]
+    assert 'class="mode_in_sync"' in page
+    assert ">in sync</text>" not in page
 
 
 @pytest.mark.parametrize("events", [None, [event(-1000, "a1", "serving")]])
@@ -76,7 +94,7 @@ def test_outage_is_told_although_the_leader_stayed(tmp_path, events, told):
     report, page = report_on(tmp_path, events)
     (outage,) = report.result.outage_account.outages
     assert (outage.began_ms, outage.downtime_ms, outage.leader) == (4000, 900, "a1")
-    assert told in load_verdict_lines(report.result)[0]
+    assert told in "\n".join(load_verdict_lines(report.result))
     assert "in-sync sets changed" not in page
 
 
