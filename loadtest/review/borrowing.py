@@ -92,6 +92,7 @@ def _list_traits(topology: Topology) -> Traits:
         is_synchronous=standby is not None and not standby.batch_every_ms,
         switches=active.switches,
         takes_over=model_recovers(rules, SITE),
+        waits_for_switch=active.switches == 1 and not topology.operators.network_failures,
     )
 
 

@@ -15,6 +15,7 @@ class Traits(NamedTuple):
 
     `servers` and `switches` are those of the active site. `has_spare`: that site goes on without
     one of its servers. `takes_over`: the standby replaces a lost site without an operator.
+    `waits_for_switch`: if its only switch is faulty, operators do not fail over.
     """
 
     servers: int
@@ -22,6 +23,7 @@ class Traits(NamedTuple):
     is_synchronous: bool
     switches: int
     takes_over: bool
+    waits_for_switch: bool
 
 
 def size(traits: Traits) -> Hashable:

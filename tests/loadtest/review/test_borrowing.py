@@ -93,6 +93,13 @@ def test_published_runs_that_agree_had_the_same_outcome():
             )
 
 
+def test_packet_loss_with_one_switch_depends_on_whether_operators_fail_over():
+    waiting = find("legacy-2node")
+    acting = replace(waiting, operators=NEW.operators)
+    assert not agree(SCENARIOS["switch-lossy"], waiting, acting)
+    assert agree(SCENARIOS["switch-lossy"], NEW, replace(NEW, operators=waiting.operators))
+
+
 def test_published_review_gives_every_combination_every_single_failure():
     assert not list_gaps(combine(published.load()))
 
