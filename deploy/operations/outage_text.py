@@ -16,6 +16,7 @@ from deploy.operations.outage_model import (
     RecordedRepair,
 )
 from deploy.operations.outages import EVICTION
+from node.ledger.services import WORDINGS
 
 FormatTime = Callable[[int], BilingualText]
 
@@ -281,5 +282,8 @@ def _list_remarks(outage: ClusterOutage) -> Iterator[BilingualText]:
     elif outage.wait:
         yield _WAITS[outage.wait].fill(outage.wait_ms / 1000, FAILOVER_COOLDOWN_MS / 1000)
     if outage.missing_services:
-        services = ", ".join(name.lower().replace("_", "-") for name in outage.missing_services)
+        missing = [each for key, each in WORDINGS.items() if key.name in outage.missing_services]
+        services = BilingualText(
+            ", ".join(each.name for each in missing), "・".join(each.name_ja for each in missing)
+        )
         yield _MISSING_SERVICES.fill(outage.site, services)

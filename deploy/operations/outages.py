@@ -27,8 +27,6 @@ from deploy.operations.outage_repairs import list_repairs
 from deploy.topology import Topology
 from kessai_wire.values import Service
 
-__all__ = ["EVICTION", "IN_SYNC", "OutageAccount", "account_for", "lay_out_sites"]
-
 IN_SYNC: Final = "in sync"
 EVICTION: Final = "eviction"
 

@@ -210,8 +210,9 @@ def show(console: Console, result: DrillResult) -> None:
         console.print(Text(f"{label}: {result.folder / WRONG_PAYMENTS}"), soft_wrap=True)
     console.print(_describe_next_step("latest"), soft_wrap=True)
     print_claims(console, verdict.claims, verdict.warnings)
-    if story := [tr(*paragraph) for paragraph in tell(verdict.outage_account, actor=DRILL)]:
-        console.print(Text("\n".join(["", *story])), soft_wrap=True)
+    if account := verdict.outage_account:  # its start and its repairs were printed as they happened
+        for paragraph in tell(replace(account, repairs=(), zero_unix_ms=None), actor=DRILL):
+            console.print(Text(tr(*paragraph)), soft_wrap=True)
     if verdict.course.carried:
         console.print()
         _print_table(console, capacity_table(verdict.course.carried))

@@ -30,6 +30,8 @@ class TableClock:
     def label(self, at_s: float) -> str:
         """Return the time at `at_s` into the load, such as "12:00", or "+1d 12:00" a day later."""
         days, rest_s = divmod(round(self.start_s + at_s * self.speed), DAY_S)
+        if (days, rest_s) == (1, 0):
+            return "24:00"
         minutes, seconds = divmod(rest_s, 60)
         time = f"{minutes // 60:02}:{minutes % 60:02}" + (f":{seconds:02}" if seconds else "")
         return f"+{days}d {time}" if days else time

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from deploy.bilingual import BilingualText, same
 from deploy.clusters.interface import SITE
 from deploy.local.open import Kind
-from deploy.operations.outages import OutageAccount
+from deploy.operations.outage_model import OutageAccount
 from deploy.topology import Topology
 from loadtest.checkers import Harm, count_harm
 from loadtest.client.history import SETTLED, History, Result

@@ -78,6 +78,8 @@ def describe_health(result: LoadResult) -> BilingualText:
     if not outages:
         return result.cluster.wording
     count = filled("outage_count" if len(outages) > 1 else "outage_once", len(outages))
+    if planned := sum(outage.transfer == "requested" for outage in outages):
+        count = filled("outage_planned", count, planned)
     after = result.cluster.after
     if after is None or after.unknown:
         return count

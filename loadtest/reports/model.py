@@ -9,7 +9,7 @@ import enum
 from dataclasses import dataclass, field
 
 from deploy.bilingual import BilingualText
-from deploy.operations.outages import OutageAccount
+from deploy.operations.outage_model import OutageAccount
 from deploy.topology import Topology
 from loadtest.checkers import Finding
 from loadtest.drills.verdict.result import Row

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from deploy.clusters.interface import SITE
-from deploy.operations.outages import OutageAccount
+from deploy.operations.outage_model import OutageAccount
 from loadtest.reports.model import LeaderTerm, Span, Timeline
 
 _FAULT_WORDS: Final = {

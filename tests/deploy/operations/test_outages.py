@@ -9,6 +9,8 @@ from deploy.operations.outage_model import RecordedFault
 from deploy.operations.outage_repairs import LIVE_DEMO
 from deploy.operations.outage_text import tell
 from deploy.operations.outages import account_for
+from node.ledger.commands import Service
+from node.ledger.services import WORDINGS
 from tests.deploy.operations.invented_events import SITES, command, event, site_loss, takeover
 
 START = [event(-5000, "a1", "serving"), event(-4000, "a1", "in-sync", mode="in sync")]
@@ -130,7 +132,8 @@ def test_fault_of_a_drill_is_a_cause_only_until_its_repair(repaired_ms, causes):
 
 def test_failover_to_a_reduced_standby_names_the_services_that_it_lacks():
     sites = SITES[0], replace(SITES[1], missing_services=("E_MONEY", "POINT"))
-    assert "e-money, point" in story_of(account_of(*site_loss(1000, 1700, "a1", "b1"), sites=sites))
+    story = story_of(account_of(*site_loss(1000, 1700, "a1", "b1"), sites=sites))
+    assert f"{WORDINGS[Service.E_MONEY].name}, {WORDINGS[Service.POINT].name}." in story
 
 
 def test_graceful_stop_of_a_site_explains_each_leader_that_it_reaches():

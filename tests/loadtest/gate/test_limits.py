@@ -25,9 +25,10 @@ from loadtest.evidence.usage import REMEDIES, Limit
 from loadtest.gate.baseline import Baseline, read_baseline
 from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
 from loadtest.load.verdict import LoadThresholds
+from loadtest.reports.figure_rows import to_row
 from loadtest.verdicts.checks import Status, compare
 from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.text import describe_source, label_check
+from loadtest.verdicts.text import describe_source
 from tests.loadtest.gate.test_gate import MANIFEST, RAMP, STEADY, WORKLOAD
 from tests.loadtest.timed_history import BUSY, CONTENDED, HEALTHY, IDLE, STARVED, sample_at
 
@@ -75,7 +76,7 @@ def assert_printed_once(result):
     assert last.partition(":")[0] == result.ruling.name
     remedy = describe_source(result.limited_by, result.usage) if result.limited_by else ""
     for check, measured in zip(result.checks, result.measured_checks, strict=True):
-        text = f"  {label_check(measured).en}  "
+        text = f"  {to_row(result, measured).label.en}  "
         if result.reason and measured.status is Status.UNKNOWN:
             text = remedy if check.name == "limit of the run" else check.text
         assert sum(text in line for line in (*rows, last)) == 1

@@ -73,7 +73,7 @@ def test_table_of_elapsed_times_has_no_clock(tmp_path):
 
 def test_day_has_a_tick_every_four_hours():
     ticks = TableClock.of(CATALOGUE["day"]).list_ticks(240)
-    assert (ticks[0], ticks[3], ticks[-1]) == ((0, "00:00"), (120, "12:00"), (240, "+1d 00:00"))
+    assert (ticks[0], ticks[3], ticks[-1]) == ((0, "00:00"), (120, "12:00"), (240, "24:00"))
 
 
 def test_peak_that_is_shorter_than_an_interval_keeps_its_height():
