@@ -204,7 +204,7 @@ def show(console: Console, result: DrillResult) -> None:
     _print_main_figures(console, verdict)
     if details := [f"  {tr(*detail)}" for detail in list_details(verdict)]:
         console.print(Text("\n".join(["", *details])), soft_wrap=True)
-    console.print(Text(f"\n{tr('Evidence', '証跡')}: {result.folder}"), soft_wrap=True)
+    console.print(Text(f"{tr('Evidence', '証跡')}: {result.folder}"), soft_wrap=True)
     if verdict.examples:
         label = tr("Every wrong payment", "誤った決済の一覧")
         console.print(Text(f"{label}: {result.folder / WRONG_PAYMENTS}"), soft_wrap=True)

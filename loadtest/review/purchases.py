@@ -142,6 +142,8 @@ class Renewal:
         owned, had, has = (count_items(design.topology) for design in (self._old, before, after))
         old, new = (design.assumptions.prices.by_item() for design in (self._old, self._new))
         items = {key: has[key] - had[key] for key in has if has[key] != had[key]}
+        if change == AUTOMATIC_FAILOVER:
+            items.setdefault("witness", 0)  # it needs a price, even if the old model has one
         upgrades = tuple(
             key
             for key, count in owned.items()

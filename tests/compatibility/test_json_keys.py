@@ -96,6 +96,4 @@ def test_json_output_keeps_every_released_key(cli_harness, tmp_path):  # noqa: F
         Path(target).write_text("".join(f"{path}\n" for path in sorted(current)), "utf-8")
     for release in RELEASES:
         lost = lines(release, "json-keys.txt") - lines(release, "removed.txt") - current
-        # Which scenarios a candidate borrows is data: it changes with the published runs.
-        lost = {path for path in lost if ".borrowed." not in path}
         assert not lost, "\n".join([release, *sorted(lost)])

@@ -212,7 +212,7 @@ def observe(cluster: ClusterStatus) -> Situation | None:
         taking_over=cluster.unfinished_takeover,
         can_cancel_takeover=cluster.can_cancel_takeover,
         cancellation_needs=cluster.cancellation_needs,
-        cooldowns_ms=_read_cooldowns_ms(cluster),
+        cooldowns_ms=_read_cooldowns_ms(cluster, configuration.active_site),
     )
     situation = replace(situation, down=down | _find_cut_witness_links(situation))
     if cluster.etcd_alarms or (cluster.records is None and situation.has_etcd_majority):
@@ -370,9 +370,11 @@ def _read_reports(cluster: ClusterStatus) -> dict[str, ReportRecord]:
     return {names[report.place]: report for report in fresh(cluster) if report.place in names}
 
 
-def _read_cooldowns_ms(cluster: ClusterStatus) -> dict[str, int]:
+def _read_cooldowns_ms(cluster: ClusterStatus, active_site: str) -> dict[str, int]:
     """Return how long each coordinator still withholds its vote after the last failover."""
     return {
         name: max(0, cooldown_left_ms(report) - max(0, cluster.at_ms - report.at_ms))
         for name, report in _read_reports(cluster).items()
+        # An older report does not know of a planned switchover, which ends the cooldown.
+        if report.active_site == active_site
     }

@@ -223,6 +223,11 @@ def test_cooldown_delays_only_a_loss_that_needs_a_site_failover(lost, failover_m
     assert predict_cooldown_ms(cluster, frozenset(lost.split())) == wait_ms
 
 
+def test_report_from_before_a_planned_switchover_predicts_no_cooldown():
+    cluster = without("", failover_ms=9500, active_site="b")
+    assert predict_cooldown_ms(cluster, frozenset(SITE_A.split())) == 0
+
+
 def test_cooldown_lasts_until_enough_coordinators_can_vote():
     def wait_ms(witness_ms, standby_ms):
         reports = (report("witness", failover_ms=witness_ms), report("b", failover_ms=standby_ms))

@@ -59,7 +59,7 @@ def no_search(monkeypatch):
 def test_changes_add_up_to_the_extra_cost_and_count_no_gain_twice(priced):
     _, estimates, decision = priced
     items = [each.cost.items for each in decision.changes]
-    assert items == [{"server": 2}, {"switch": 2}, {"server": 1}, {}]
+    assert items == [{"server": 2}, {"switch": 2}, {"server": 1}, {"witness": 0}]
     new, old = (decision.designs[name].cost.yearly_yen for name in (DESIGN, "legacy-2node"))
     assert sum(each.cost.yearly_yen for each in decision.changes) == new - old
     both_s = estimates[f"{DESIGN}-async"].downtime_s - estimates[DESIGN].downtime_s
