@@ -32,6 +32,7 @@ SCENARIOS_WITHOUT_DRILL: Final = (
     "site-during-maintenance",
     "witness",
     "site-without-witness",
+    "standby-slow-disks",
 )
 
 ALARM_DRILLS: Final = {

@@ -75,7 +75,9 @@ def evidence(tmp_path):
 
 def test_terminal_tells_the_outages_of_the_page_once_above_the_conclusion(evidence):
     report = build(evidence)
-    story = [paragraph.en for paragraph in tell(report.outage_account, actor=DRILL)]
+    told = [paragraph.en for paragraph in tell(report.outage_account, actor=DRILL)]
+    # The terminal has shown the start of the load and the repairs as they happened.
+    story = [each for each in told if "brought back" not in each and "count from" not in each]
     *lines, _ = print_ending(DrillResult(evidence.verdict, evidence.folder))
     assert "the drill killed a1" in story[0]
     assert story[0] in page.html(compare([report]))
