@@ -38,6 +38,7 @@ _REPORTED: Final = (THIRD_NODE, SECOND_SWITCH, STANDBY, AUTOMATIC_FAILOVER)
 class Candidate:
     """A topology with its results, its yearly figures and its price."""
 
+    design: Design
     system: System
     estimate: Estimate
     cost: Cost
@@ -74,6 +75,7 @@ def find_candidates(
     }
     designs = {
         name: Candidate(
+            each,
             with_borrowed(review, name),
             estimates[name],
             price(count_items(each.topology), each.assumptions),
@@ -113,7 +115,7 @@ def find_candidates(
         elif bought:
             system = with_borrowed(review, name, design.topology)
             solved = replace(renewal.estimates[bought], name=name)
-            partial_renewals[name] = Candidate(system, solved, cost)
+            partial_renewals[name] = Candidate(design, system, solved, cost)
         combinations[name] = bought
     return Candidates(old, designs, partial_renewals, combinations, renewal)
 

@@ -111,7 +111,7 @@ def _justify(decision: Decision, change: Change) -> Iterator[BilingualText]:
         return
     if change.needed_for and decision.targets.is_set:
         yield text("unprofitable", name, _needed_for(change))
-    elif change.change in decision.bought and not decision.list_rivals():
+    elif change.change in decision.bought and decision.is_cheapest:
         yield text("unprofitable_alone", name)
     else:
         return

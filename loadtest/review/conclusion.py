@@ -107,7 +107,7 @@ def _choice(review: Review, decision: Decision) -> Iterator[BilingualText]:
 def _price(decision: Decision) -> Iterator[BilingualText]:
     """Yield what the choice costs, and what it saves in outages."""
     design, currency = decision.candidates[decision.subject], decision.business.currency
-    if not decision.chosen or any(decision.candidates[n].cost.unpriced for n in decision.chosen):
+    if not decision.is_priced:
         return
     if not design.worth or (extra := design.worth.cost.yearly_yen) is None:
         yield text("price_only", format_money(design.cost.yearly_yen or 0, currency))
@@ -120,16 +120,21 @@ def _price(decision: Decision) -> Iterator[BilingualText]:
         shown = abbreviate_money(abs(costs.net_gain), currency)
         gain = text("gain" if costs.net_gain >= 0 else "loss", shown)
         yield text("outages_fall" if after <= before else "outages_rise", change, gain)
-        if costs.net_gain < 0 and design.targets and not decision.list_rivals():
+        if costs.net_gain < 0 and design.targets and decision.is_cheapest:
             yield text("price_of_targets")
 
 
 def _witness(decision: Decision) -> Iterator[BilingualText]:
-    """Yield whether the sum has a witness, if the present system's prices leave one out."""
-    old, choice = (decision.candidates[each] for each in (decision.old_system, decision.subject))
-    payers = [name for name, each in decision.purchases.items() if "witness" in each.cost.upgrades]
-    if payers and choice.purchases and old.cost.items.get("witness"):
-        yield text("witness_paid" if payers[0] in choice.purchases else "witness_as_today")
+    """Yield whether the sum has the choice's witness, if the present system's cost lacks it."""
+    payers = {
+        name
+        for name, each in decision.purchases.items()
+        if "witness" in (*each.cost.items, *each.cost.upgrades)
+    }
+    if payers and decision.candidates[decision.subject].cost.items.get("witness"):
+        # A design that is no combination is priced as a whole, as if it had every purchase.
+        is_paid = payers.intersection(decision.combinations.get(decision.subject, payers))
+        yield text("witness_paid" if is_paid else "witness_as_today")
 
 
 def _remaining_risks(review: Review, decision: Decision) -> Iterator[BilingualText]:

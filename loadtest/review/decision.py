@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -78,7 +79,7 @@ class Decision:
     If only overlapping failures rule out every candidate, there is a `single_failure_choice`.
 
     The `subject` is the chosen candidate with the fewest purchases, or else the design under
-    review. `third_node` is what that change adds to the subject's other changes.
+    review. `third_node` is what that change adds to the subject, at its own failure rates.
     """
 
     targets: Targets
@@ -129,18 +130,34 @@ class Decision:
         }
 
     def list_rivals(self) -> list[str]:
-        """Name the candidates that could beat the choice, if the runs that they lack were made."""
+        """Name the candidates that could beat the choice, if the runs that they lack were made.
+
+        Runs can change what outages cost, but not what equipment costs.
+        """
         choice, rivals = self.candidates[self.subject], []
+        is_known = not choice.cost.unpriced and (choice.is_measured or not choice.outage_cost)
+        highest_total = choice.total if is_known else math.inf
         for name, each in self.candidates.items():
             figures = self.list_deciding(name).values()
             if name in self.chosen or any(e.status is TargetStatus.MISSED for e in figures):
                 continue
             is_excluded = not all(figure.is_acceptable for figure in figures)
-            has_less = (each.cost.yearly_yen or 0) < (choice.cost.yearly_yen or 0)
+            equipment = each.cost.yearly_yen or 0
+            is_cheaper = equipment < (choice.cost.yearly_yen or 0) or each.total < highest_total
             is_open = each.outage_cost and not (each.is_measured and choice.is_measured)
-            if is_open or (is_excluded and (has_less or each.total < choice.total)):
+            if equipment < highest_total and (is_open or (is_excluded and is_cheaper)):
                 rivals.append(name)
         return rivals if self.chosen else []
+
+    @property
+    def is_priced(self) -> bool:
+        """Whether there is a choice, and every item of each chosen candidate has a price."""
+        return bool(self.chosen) and not any(self.candidates[n].cost.unpriced for n in self.chosen)
+
+    @property
+    def is_cheapest(self) -> bool:
+        """Whether the prices and the runs show that no cheaper combination meets the targets."""
+        return self.is_priced and bool(self.combinations) and not self.list_rivals()
 
 
 def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions) -> Decision:
@@ -166,8 +183,7 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
     purchases = renewal.rank(has if advice and advice.designs else ()) if renewal else {}
     third_node = None
     if renewal and THIRD_NODE in renewal.changes:
-        others = found.combinations.get(subject, [each for each in renewal.changes if each in has])
-        third_node = renewal.assess(THIRD_NODE, others)
+        third_node = renewal.assess_third_node(candidates[subject].design)
 
     def assess(candidate: Candidate, bought: Sequence[str] = ()) -> Assessment:
         in_order = tuple(change for change in purchases if change in bought)

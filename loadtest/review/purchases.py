@@ -19,6 +19,7 @@ from loadtest.review.combinations import (
     CHANGES,
     REPLACEMENT,
     STANDBY,
+    THIRD_NODE,
     list_combinations,
     list_missing,
     mix,
@@ -76,6 +77,7 @@ class Renewal:
     ) -> None:
         self._old = old
         self._new = new
+        self._solve = solve
         self.changes = list_missing(old.topology, changes)
         self.designs = {
             bought: build(old, new, bought) if bought else old
@@ -94,11 +96,17 @@ class Renewal:
         total = None if unpriced else sum(each.yearly_yen or 0 for each in costs)
         return Cost(count_items(self.designs[bought].topology), total, unpriced)
 
-    def assess(self, change: str, others: Collection[str]) -> CostBenefit:
+    def _assess(self, change: str, others: Collection[str]) -> CostBenefit:
         """Value one purchase, as an addition to some `others`."""
         before, after = _in_order(set(others) - {change}), _in_order({*others, change})
         cost = self._price(change, self.designs[before], self.designs[after])
         return self._compare(cost, self.estimates[before], self.estimates[after])
+
+    def assess_third_node(self, subject: Design) -> CostBenefit:
+        """Value the third node in a design, which keeps its other equipment and failure rates."""
+        before, after = (_with_nodes_of(subject, each.topology) for each in (self._old, self._new))
+        cost = self._price(THIRD_NODE, before, after)
+        return self._compare(cost, self._solve(before), self._solve(after))
 
     def rank(self, chosen: Container[str] = ()) -> dict[str, CostBenefit]:
         """Return the purchases in the order in which to buy, and then any remainder.
@@ -110,7 +118,7 @@ class Renewal:
             offers = [change for change in left if _in_order({*bought, change}) in self.designs]
             preferred = [change for change in offers if change in chosen] or offers
             best = min(preferred, key=lambda change: self._total_with(change, bought))
-            bought[best] = self.assess(best, bought)
+            bought[best] = self._assess(best, bought)
         changed = self.designs[self.changes]
         cost = self._price(REPLACEMENT, changed, self._new)
         if cost.upgrades or not (changed.is_like(self._new) and self.changes):
@@ -158,6 +166,14 @@ class Renewal:
             total += sum(owned[key] * (new[key] - old[key]) for key in upgrades)
         sources = price(dict.fromkeys((*items, *upgrades), 1), self._new.assumptions).sources
         return Cost(items, total, tuple(dict.fromkeys(unpriced)), sources, upgrades)
+
+
+def _with_nodes_of(design: Design, other: Topology) -> Design:
+    """Return a design with as many nodes in its active site as another topology has."""
+    ours, theirs = (len(each.site(each.active_site).nodes) for each in (design.topology, other))
+    if ours == theirs:
+        return design
+    return Design(mix(design.topology, other, {THIRD_NODE}), design.assumptions)
 
 
 def _in_order(bought: Container[str]) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from deploy.bilingual import BilingualText
 from loadtest.availability.labels import causes_label
 from loadtest.review import words
-from loadtest.review.combinations import THIRD_NODE
+from loadtest.review.combinations import THIRD_NODE, has_change
 from loadtest.review.decision import Decision
 from loadtest.review.words import text
 from loadtest.review.worth import CostBenefit
@@ -77,14 +77,17 @@ def _relate_to_targets(decision: Decision, worth: CostBenefit) -> Iterator[Bilin
         yield text("third_needed", words.name_targets(change.needed_for))
     elif change.undetermined:
         yield text("third_may_be_needed", words.name_targets(change.undetermined))
-    elif THIRD_NODE in decision.bought and gain:
-        if worth.is_measured and not decision.list_rivals():
+    elif decision.chosen and _has_third_node(decision, decision.subject) and gain:
+        if worth.is_measured and decision.is_cheapest:
             yield text("third_cheapest" if gain < 0 else "third_for_gain")
     elif decision.chosen and not (gain > 0 and _is_left_out(decision)):
         yield text("third_not_needed")
 
 
 def _is_left_out(decision: Decision) -> bool:
-    """Whether the choice is a combination without the third node."""
-    is_combination = bool(decision.chosen) and decision.subject in decision.combinations
-    return is_combination and THIRD_NODE not in decision.bought
+    """Whether there is a choice, and none of its candidates has the third node."""
+    return bool(decision.chosen) and not any(_has_third_node(decision, n) for n in decision.chosen)
+
+
+def _has_third_node(decision: Decision, name: str) -> bool:
+    return has_change(decision.candidates[name].topology, THIRD_NODE)

@@ -179,6 +179,19 @@ def test_rpo_alone_needs_only_the_identical_standby_and_its_witness():
     assert needs == {"synchronous_standby": ("rpo",)}
 
 
+@pytest.mark.parametrize("attribution", [True, False])
+def test_choice_is_called_cheapest_only_if_the_combinations_were_judged(attribution):
+    plan, runs = published.load()
+    plan = replace(plan, attribution=attribution)
+    review = summarise(plan, [run for run in runs if run.name in plan.all_topologies()])
+    targets = Targets(rpo_s=0, overlapping_failures=False)
+    assumed = replace(RATES, targets=targets, prices=PRICES, business=Business("JPY", 1, 1))
+    estimates = modelled.estimates(review, assumed)
+    text = said(review, estimates, decide(review, estimates, assumed))
+    assert "a net loss" in text
+    assert ("No cheaper option" in text) == attribution
+
+
 def test_long_rto_is_met_by_a_second_switch_and_an_identical_standby():
     review, estimates = load_published()
     assumed = replace(RATES, targets=replace(SINGLE, rto_s=7200), prices=PRICES)
@@ -187,7 +200,7 @@ def test_long_rto_is_met_by_a_second_switch_and_an_identical_standby():
 
 
 def test_conclusion_says_what_the_third_nodes_gain_consists_of():
-    assert "The largest part of that downtime is “pause on losing a follower”" in said(*decided())
+    assert "The downtime from “pause on losing a follower” falls most" in said(*decided())
 
 
 def test_combination_without_an_agreeing_run_meets_no_target():

@@ -17,10 +17,10 @@ from loadtest.review.decision import decide
 from loadtest.review.observations import Capacity
 from loadtest.review.scenarios import SCENARIOS
 
-OLD = "legacy-2node"
+OLD, NEW, PAIR = "legacy-2node", "renewed-3node", "renewed-2node-one-copy"
 ITEMS = ("server", "switch", "site", "link", "witness")
 SEEDS_PER_BLOCK = 40
-"""The seeds of a block share their runs and their operator, because those are slow to model."""
+"""The seeds of a block share their runs, operator and failure rates, which are slow to model."""
 
 LIMITS = {  # from strict to relaxed
     "rto_s": [0.3, 1.3, 1.63, 5, 60, 900, 7200, 86_400],
@@ -44,7 +44,10 @@ class Runs:
 
 @dataclass(frozen=True)
 class Centre:
-    """`present_prices` are those that differ in the present system. `own_file` adds a column."""
+    """`present_prices` are those that differ in the present system. `own_file` adds a column.
+
+    The servers of each topology in `worn` fail far more often than the others.
+    """
 
     runs: Runs
     response_s: float
@@ -52,6 +55,7 @@ class Centre:
     business: Business
     prices: dict[str, int]
     present_prices: dict[str, int]
+    worn: tuple[str, ...] = ()
     own_file: bytes = b""
 
     def with_targets(self, **limits):
@@ -75,6 +79,7 @@ def draw(seed):
         Business("JPY", *costs),
         prices,
         {item: yen for item, yen in present.items() if rng.random() < 0.35},
+        worn=((), (), (OLD,), (NEW,), ())[seed // SEEDS_PER_BLOCK % 5],
     )
 
 
@@ -110,13 +115,14 @@ def _build_review(subset, own_file):
 
 
 @cache
-def _assume(response_s):
-    return load_assumptions().with_tables({"operator": {"response_s": response_s}})
+def _assume(response_s, worn):
+    assumed = load_assumptions().with_tables({"operator": {"response_s": response_s}})
+    return structs.replace(assumed, topology={name: {"node": {"per_year": 40}} for name in worn})
 
 
 @lru_cache(maxsize=64)
-def _estimate(subset, own_file, response_s):
-    return modelled.estimates(_build_review(subset, own_file), _assume(response_s))
+def _estimate(subset, own_file, response_s, worn):
+    return modelled.estimates(_build_review(subset, own_file), _assume(response_s, worn))
 
 
 class Answer:
@@ -125,13 +131,15 @@ class Answer:
     def __init__(self, centre):
         self.centre = centre
         self.review = _build_review(centre.runs, centre.own_file)
-        self.estimates = _estimate(centre.runs, centre.own_file, centre.response_s)
+        self.estimates = _estimate(centre.runs, centre.own_file, centre.response_s, centre.worn)
+        rates = _assume(centre.response_s, centre.worn)
+        present = rates.topology.get(OLD, {}) | {"prices": centre.present_prices}
         assumed = structs.replace(
-            _assume(centre.response_s),
+            rates,
             targets=centre.targets,
             business=centre.business,
             prices=Prices(**centre.prices),
-            topology={OLD: {"prices": centre.present_prices}},
+            topology=rates.topology | {OLD: present},
         )
         self.decision = decide(self.review, self.estimates, assumed)
         self.choice = self.decision.candidates[self.decision.subject]

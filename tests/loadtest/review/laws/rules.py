@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.loadtest.review.laws.centres import ITEMS, LIMITS, OLD, Answer
+from tests.loadtest.review.laws.centres import ITEMS, LIMITS, NEW, OLD, PAIR, Answer
 
 PRESENT_ITEMS = Counter(server=3, switch=2, site=2, link=1, witness=1)
 CHEAPEST = re.compile("[Nn]o cheaper option|the cheapest")
@@ -71,15 +71,21 @@ def sum_to_approve_is_the_price_of_the_file_less_the_present_system(answer):
     extra = price - sum(count * present[key] for key, count in PRESENT_ITEMS.items())
     wanted = f"sum to approve is ¥{extra:,} a" if extra >= 0 else f"¥{-extra:,} a year less than"
     assert wanted in answer.paragraphs[1]
-    if kept["witness"] and new["witness"] and not present["witness"]:
-        assert "witness" in answer.paragraphs[1]
+    if new["witness"] and not present["witness"]:
+        wanted = "adds nothing for it" if kept["witness"] else "includes a witness"
+        assert wanted in answer.paragraphs[1]
     return True
 
 
 def file_of_the_choice_has_its_figures_and_meets_its_targets(answer):
     if not answer.decision.chosen:
         return False
-    column = Answer(replace(answer.centre, own_file=answer.file)).decision.designs["ours"]
+    worn = answer.centre.worn  # the file has no failure rates, so it gets those of the choice
+    if (OLD if answer.decision.subject in answer.decision.combinations else NEW) in worn:
+        worn += ("ours",)
+    column = Answer(replace(answer.centre, worn=worn, own_file=answer.file)).decision.designs[
+        "ours"
+    ]
     assert column.targets == answer.choice.targets
     for key, figure in answer.choice.figures.items():
         assert column.figures[key].value == pytest.approx(figure.value), key
@@ -126,10 +132,10 @@ def price_of_what_the_choice_lacks_never_changes_it(answer):
 
 
 def missing_run_or_lower_bound_misses_no_target(answer):
-    whole = {each.topology: each for each in answer.with_all_runs.decision.candidates.values()}
+    whole = answer.with_all_runs.decision.candidates
     for name, each in answer.decision.candidates.items():
         for key in [key for key, status in each.targets.items() if status == "missed"]:
-            assert whole[each.topology].targets[key] == "missed", (name, key)
+            assert whole[name].targets[key] == "missed", (name, key)
     return answer is not answer.with_all_runs
 
 
@@ -183,10 +189,54 @@ def whether_the_third_node_pays_rests_on_runs(answer):
         has(answer.choice.topology, change) == has(whole.choice.topology, change)
         for change in ("second_switch", "synchronous_standby", "automatic_failover")
     )
+    subjects = {answer.decision.subject, whole.decision.subject}
+    is_same_base &= len(subjects) == 1 or subjects <= whole.decision.combinations.keys()
     if is_same_base:  # one of two silent failures may be missing, which moves their mean a little
         price = answer.decision.third_node.cost.yearly_yen
         saved = whole.decision.third_node.net_gain.value + price
         assert gain + price == pytest.approx(saved, rel=0.03, abs=1)
+    return True
+
+
+def third_node_is_judged_as_the_choice_is(answer):
+    decision, text = answer.decision, answer.text
+    if not (decision.chosen and decision.third_node.net_gain):
+        return False
+    is_offered = any(has(decision.candidates[n].topology, "third_node") for n in decision.chosen)
+    assert ("third node would pay" if is_offered else "third node pays") not in text
+    if decision.subject in (NEW, PAIR) and len(answer.centre.prices) == len(ITEMS):
+        gain = sum_total(answer, PAIR) - sum_total(answer, NEW)
+        assert decision.third_node.net_gain.value == pytest.approx(gain, abs=1)
+    return True
+
+
+def missing_price_supports_no_claim(answer):
+    centre = answer.centre
+    missing = random.Random(repr(centre)).choice(ITEMS)
+    unpriced = Answer(
+        replace(centre, prices={key: yen for key, yen in centre.prices.items() if key != missing})
+    )
+    decision = unpriced.decision
+    if not any(decision.candidates[name].cost.unpriced for name in decision.chosen):
+        return False
+    assert not CHEAPEST.search(unpriced.text), missing
+    assert not re.search("sum to approve|equipment costs", unpriced.text), missing
+    if "may be cheaper" in answer.text and not centre.business.has_costs:
+        assert "may be cheaper" in unpriced.text, missing
+    third_node_is_judged_as_the_choice_is(unpriced)
+    return True
+
+
+def option_that_may_be_cheaper_has_equipment_below_the_total(answer):
+    claim = re.search(r"may be cheaper \((\d+)", answer.text)
+    if not (claim and answer.choice.is_measured):
+        return False
+    total = sum_total(answer, answer.decision.subject)
+    others = (
+        e for name, e in answer.decision.candidates.items() if name != answer.decision.subject
+    )
+    possible = [each for each in others if each.cost.yearly_yen < total]
+    assert int(claim[1]) <= len(possible)
     return True
 
 
@@ -239,4 +289,7 @@ LAWS = (
     whether_the_third_node_pays_rests_on_runs,
     every_reversal_of_a_claim_is_printed,
     operator_within_the_rto_needs_no_automatic_failover,
+    third_node_is_judged_as_the_choice_is,
+    missing_price_supports_no_claim,
+    option_that_may_be_cheaper_has_equipment_below_the_total,
 )

@@ -108,6 +108,26 @@ def operators_keep_waiting_after_a_network_failure(patch):
     )
 
 
+def third_node_has_the_present_failure_rates(patch):
+    assess = purchases.Renewal.assess_third_node
+
+    def at_old_rates(self, subject):
+        return assess(self, purchases.Design(subject.topology, self.designs[()].assumptions))
+
+    patch.setattr(purchases.Renewal, "assess_third_node", at_old_rates)
+
+
+def missing_price_counts_as_zero(patch):
+    patch.setattr(decision.Decision, "is_priced", property(lambda self: bool(self.chosen)))
+
+
+def every_unmeasured_candidate_may_be_cheaper(patch):
+    def list_rivals(self):
+        return [name for name, each in self.candidates.items() if not each.is_measured]
+
+    patch.setattr(decision.Decision, "list_rivals", list_rivals)
+
+
 PLANTED = (
     witness_comes_with_automatic_failover,
     file_lacks_the_second_switch,
@@ -120,6 +140,9 @@ PLANTED = (
     assumed_failover_time_counts_as_measured,
     no_reversal_is_sought,
     operators_keep_waiting_after_a_network_failure,
+    third_node_has_the_present_failure_rates,
+    missing_price_counts_as_zero,
+    every_unmeasured_candidate_may_be_cheaper,
 )
 
 
