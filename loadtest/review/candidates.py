@@ -25,7 +25,7 @@ from loadtest.review.combinations import (
     list_missing,
 )
 from loadtest.review.completion import with_borrowed
-from loadtest.review.costs import Cost, count_items, price
+from loadtest.review.costs import Cost, count_items, price, subtract
 from loadtest.review.purchases import Design, Renewal, build
 from loadtest.review.summary import Review, System
 from loadtest.review.yearly import list_pauses, measurements
@@ -106,9 +106,7 @@ def find_candidates(
     partial_renewals, combinations = {}, {}
     for bought, design in renewal.designs.items():
         cost = renewal.cost_of(bought)
-        equal = [
-            name for name in list_twins(design) if designs[name].cost.yearly_yen == cost.yearly_yen
-        ]
+        equal = [n for n in list_twins(design) if subtract(designs[n].cost, cost).yearly_yen == 0]
         name = " + ".join((old, *bought))
         if bought and equal:
             name = equal[0]

@@ -31,6 +31,7 @@ def conclusion(
     """Return the review's answer. Each item is a short paragraph, and the first is the choice."""
     paragraphs: list[Iterable[BilingualText]] = [
         _choice(review, decision),
+        _doubts(decision),
         _price(decision),
         _remaining_risks(review, decision),
         _capacity(review, decision),
@@ -47,7 +48,8 @@ def tone(review: Review, decision: Decision) -> Ruling:
     """Return the colour of the conclusion: by the targets if there are any, else by the verdict."""
     design = decision.candidates[decision.subject]
     if design.targets and not review.check_failed:
-        met = Ruling.INCONCLUSIVE if review.missing or decision.list_rivals() else Ruling.PASS
+        is_open = review.missing or decision.list_rivals() or any(_doubts(decision))
+        met = Ruling.INCONCLUSIVE if is_open else Ruling.PASS
         rulings = {TargetStatus.MET: met, TargetStatus.MISSED: Ruling.FAIL}
         return rulings.get(design.status, Ruling.INCONCLUSIVE)
     # A pass on distorted measurements must not look like a clean one.
@@ -104,13 +106,27 @@ def _choice(review: Review, decision: Decision) -> Iterator[BilingualText]:
         yield text("sentence", text("none_shown"))
 
 
+def _doubts(decision: Decision) -> Iterator[BilingualText]:
+    """Yield why the choice may not be the best one, or may not meet its targets."""
+    if items := _list_open_prices(decision):
+        yield text("open_without_prices", words.listed([text(f"item_{key}") for key in items]))
+    if added := decision.find_loss_beyond_choice():
+        yield text("rpo_not_assured", words.listed([text(f"a_{change}") for change in added]))
+
+
+def _list_open_prices(decision: Decision) -> list[str]:
+    """List the missing prices at which more than the fewest purchases could be cheapest."""
+    return decision.list_deciding_prices() if decision.business.has_costs else []
+
+
 def _price(decision: Decision) -> Iterator[BilingualText]:
     """Yield what the choice costs, and what it saves in outages."""
     design, currency = decision.candidates[decision.subject], decision.business.currency
-    if not decision.is_priced:
+    if not decision.chosen or decision.list_deciding_prices():
         return
     if not design.worth or (extra := design.worth.cost.yearly_yen) is None:
-        yield text("price_only", format_money(design.cost.yearly_yen or 0, currency))
+        if not design.cost.unpriced:
+            yield text("price_only", format_money(design.cost.yearly_yen or 0, currency))
         return
     yield text("to_approve" if extra >= 0 else "saves", format_money(abs(extra), currency))
     yield from _witness(decision)
@@ -125,15 +141,17 @@ def _price(decision: Decision) -> Iterator[BilingualText]:
 
 
 def _witness(decision: Decision) -> Iterator[BilingualText]:
-    """Yield whether the sum has the choice's witness, if the present system's cost lacks it."""
-    payers = {
-        name
-        for name, each in decision.purchases.items()
-        if "witness" in (*each.cost.items, *each.cost.upgrades)
-    }
-    if payers and decision.candidates[decision.subject].cost.items.get("witness"):
+    """Yield whether the sum has the choice's witness, which a present system may really lack."""
+    old, choice = (decision.candidates[each] for each in (decision.old_system, decision.subject))
+    if choice.cost.items.get("witness"):
+        payers = {
+            name
+            for name, each in decision.purchases.items()
+            if each.cost.items.get("witness") or "witness" in each.cost.upgrades
+        }
         # A design that is no combination is priced as a whole, as if it had every purchase.
         is_paid = payers.intersection(decision.combinations.get(decision.subject, payers))
+        is_paid = is_paid or not old.cost.items.get("witness")
         yield text("witness_paid" if is_paid else "witness_as_today")
 
 
@@ -187,9 +205,11 @@ def _conditions(
     found = decision.advice
     changing = None
     if found and not found.holds:
-        changing = SensitivityCase(found.input, found.factor)
         other = _advise(review, decision, found.becomes) if found.becomes else text("none_meets")
-        yield text("then", suppose(changing), other)
+        # With prices missing, the candidates can change while the least of them stays the same.
+        if not decision.chosen or other != _advise(review, decision, decision.chosen):
+            changing = SensitivityCase(found.input, found.factor)
+            yield text("then", suppose(changing), other)
     worth = decision.candidates[decision.subject].worth
     if decision.chosen and worth and worth.reversal:
         case, gain = worth.reversal
@@ -201,7 +221,7 @@ def _conditions(
             format_gain(gain, decision.business.currency),
         )
     elif decision.largest_influence and not changing:
-        if decision.chosen:
+        if decision.chosen and found and found.holds and not _list_open_prices(decision):
             yield text("holds")
         key = "saving_depends_on" if old else "downtime_depends_on"
         yield text(key, assumption(decision.largest_influence))
@@ -224,5 +244,5 @@ def _gaps(review: Review, decision: Decision) -> Iterator[BilingualText]:
         yield words.name_targets(keys)
     if not decision.targets.overlapping_failures and design.targets.keys() & {"rto", "rpo"}:
         yield text("two_failures")
-    if design.cost.unpriced:
+    if (design.worth or design).cost.unpriced:
         yield text("full_price")

@@ -70,14 +70,15 @@ def costs(decision: Decision) -> Table:
     rows = []
     name = decision.subject
     choice = decision.candidates[name]
-    if decision.chosen and (found := round_costs(decision)):
+    is_priced = decision.chosen and not choice.cost.unpriced
+    if is_priced and (found := round_costs(decision)):
         before, after = zip(found.equipment, found.outages, strict=True)
         rows = [
             build_row("row_present", show_availability(decision.old_system), *before),
             build_row("row_choice", show_availability(name), *after),
             build_row("row_change", modelled_cell(""), after[0] - before[0], after[1] - before[1]),
         ]
-    elif decision.chosen and choice.outage_cost is not None and not choice.cost.unpriced:
+    elif is_priced and choice.outage_cost is not None:
         figures = choice.cost.yearly_yen or 0, round(float(f"{choice.outage_cost:.2g}"))
         title = "row_present" if name == decision.old_system else "row_choice"
         rows = [build_row(title, show_availability(name), *figures)]

@@ -135,12 +135,13 @@ class Decision:
         Runs can change what outages cost, but not what equipment costs.
         """
         choice, rivals = self.candidates[self.subject], []
-        is_known = not choice.cost.unpriced and (choice.is_measured or not choice.outage_cost)
-        highest_total = choice.total if is_known else math.inf
+        is_known = choice.is_measured or not choice.outage_cost
         for name, each in self.candidates.items():
             figures = self.list_deciding(name).values()
             if name in self.chosen or any(e.status is TargetStatus.MISSED for e in figures):
                 continue
+            is_bounded = is_known and choice.cost.omits_no_more_than(each.cost)
+            highest_total = choice.total if is_bounded else math.inf
             is_excluded = not all(figure.is_acceptable for figure in figures)
             equipment = each.cost.yearly_yen or 0
             is_cheaper = equipment < (choice.cost.yearly_yen or 0) or each.total < highest_total
@@ -149,15 +150,32 @@ class Decision:
                 rivals.append(name)
         return rivals if self.chosen else []
 
-    @property
-    def is_priced(self) -> bool:
-        """Whether there is a choice, and every item of each chosen candidate has a price."""
-        return bool(self.chosen) and not any(self.candidates[n].cost.unpriced for n in self.chosen)
+    def list_deciding_prices(self) -> list[str]:
+        """List the items whose missing prices leave the choice between several candidates open."""
+        costs = [self.candidates[name].cost for name in self.chosen]
+        return list(dict.fromkeys(key for e in costs for key in subtract(e, costs[0]).unpriced))
+
+    def find_loss_beyond_choice(self) -> tuple[str, ...]:
+        """Return the fewest purchases that, added to the choice, missed its RPO; none if none did.
+
+        No purchase causes a loss, so the choice's own runs may have avoided it by chance.
+        """
+        ours = self.combinations.get(self.subject)
+        if not self.chosen or ours is None:
+            return ()
+        added = [
+            tuple(change for change in bought if change not in ours)
+            for name, bought in self.combinations.items()
+            if set(ours) < set(bought)
+            if self.candidates[name].targets.get("rpo") is TargetStatus.MISSED
+        ]
+        return min(added, key=len, default=())
 
     @property
     def is_cheapest(self) -> bool:
         """Whether the prices and the runs show that no cheaper combination meets the targets."""
-        return self.is_priced and bool(self.combinations) and not self.list_rivals()
+        is_open = self.list_deciding_prices() or self.list_rivals()
+        return bool(self.chosen and self.combinations) and not is_open
 
 
 def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions) -> Decision:
@@ -236,7 +254,8 @@ def _choose(
     All are None unless the centre has said enough to choose by.
     """
     targets, business = assumptions.targets, assumptions.business
-    is_priced = not any(each.cost.unpriced for each in designs.values())
+    whole = designs[review.design].cost
+    is_priced = not any(subtract(each.cost, whole).unpriced for each in designs.values())
     if not (targets.is_set or (business.has_costs and is_priced)):
         return None, None, None
     recommendation = recommend(review, designs, targets, business, first_input)

@@ -7,7 +7,7 @@ the design. So the purchases add up, even where two changes prevent the same out
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from deploy.topology import Topology
@@ -24,7 +24,7 @@ from loadtest.review.combinations import (
     list_missing,
     mix,
 )
-from loadtest.review.costs import Cost, count_items, price
+from loadtest.review.costs import Cost, add, count_items, price, subtract
 from loadtest.review.ranges import SensitivityCase, YearlyFigures
 from loadtest.review.worth import CostBenefit, assess_worth
 
@@ -88,13 +88,11 @@ class Renewal:
 
     def cost_of(self, bought: tuple[str, ...]) -> Cost:
         """Return the cost of the whole system after some purchases."""
-        costs = [price(count_items(self._old.topology), self._old.assumptions)]
-        for count, change in enumerate(bought):
-            before, after = self.designs[bought[:count]], self.designs[bought[: count + 1]]
-            costs.append(self._price(change, before, after))
-        unpriced = tuple(dict.fromkeys(key for each in costs for key in each.unpriced))
-        total = None if unpriced else sum(each.yearly_yen or 0 for each in costs)
-        return Cost(count_items(self.designs[bought].topology), total, unpriced)
+        owned, has = count_items(self._old.topology), count_items(self.designs[bought].topology)
+        kept = {key: count for key, count in owned.items() if self._find_payer(key) not in bought}
+        added = {key: count - kept.get(key, 0) for key, count in has.items()}
+        cost = add(price(kept, self._old.assumptions), price(added, self._new.assumptions))
+        return replace(cost, items=has)
 
     def _assess(self, change: str, others: Collection[str]) -> CostBenefit:
         """Value one purchase, as an addition to some `others`."""
@@ -151,21 +149,19 @@ class Renewal:
         old, new = (design.assumptions.prices.by_item() for design in (self._old, self._new))
         items = {key: has[key] - had[key] for key in has if has[key] != had[key]}
         if change == AUTOMATIC_FAILOVER:
-            items.setdefault("witness", 0)  # it needs a price, even if the old model has one
+            items.setdefault("witness", 0)  # it needs one, even if it adds none
         upgrades = tuple(
             key
             for key, count in owned.items()
             if count and old.get(key) != new.get(key)
             if self._find_payer(key) == change
         )
-        unpriced = [key for key in items if key not in new]
-        unpriced += [key for key in upgrades if key not in old or key not in new]
-        total = None
-        if new and not unpriced:
-            total = sum(count * new[key] for key, count in items.items())
-            total += sum(owned[key] * (new[key] - old[key]) for key in upgrades)
+        replaced = {key: owned[key] for key in upgrades}
+        paid = add(*(price(each, self._new.assumptions) for each in (items, replaced)))
+        cost = subtract(paid, price(replaced, self._old.assumptions))
         sources = price(dict.fromkeys((*items, *upgrades), 1), self._new.assumptions).sources
-        return Cost(items, total, tuple(dict.fromkeys(unpriced)), sources, upgrades)
+        total = cost.yearly_yen if new else None
+        return replace(cost, items=items, yearly_yen=total, sources=sources, upgrades=upgrades)
 
 
 def _with_nodes_of(design: Design, other: Topology) -> Design:

@@ -42,7 +42,7 @@ def recommend(
 ) -> Recommendation:
     """Choose the candidate that meets every target at the least cost, including its outages.
 
-    Without all their prices, every such candidate is chosen.
+    If prices are missing, it chooses every candidate that they could make the cheapest.
     """
     yearly = YearlyFigures({name: each.estimate for name, each in candidates.items()}, business)
     meets_targets = _build_check(review, candidates, targets, yearly)
@@ -54,9 +54,12 @@ def recommend(
             if meets_targets(name, case):
                 outages = yearly.outage_cost(name, case) if business.has_costs else 0
                 totals[name] = (each.cost.yearly_yen or 0) + outages
-        if any(candidates[name].cost.unpriced for name in totals):
-            return tuple(totals)
-        return tuple(name for name, total in totals.items() if total == min(totals.values()))
+
+        def is_cheaper(one: str, other: str) -> bool:
+            is_lower = totals[one] < totals[other]
+            return is_lower and candidates[one].cost.omits_no_more_than(candidates[other].cost)
+
+        return tuple(name for name in totals if not any(is_cheaper(e, name) for e in totals))
 
     designs = choose(SensitivityCase())
     for case in yearly.rank_cases(first_input):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from deploy.bilingual import BilingualText
+from deploy.bilingual import BilingualText, same
 from loadtest.availability.labels import causes_label
 from loadtest.review import words
 from loadtest.review.combinations import THIRD_NODE, has_change
@@ -31,7 +31,8 @@ def explain(decision: Decision) -> Iterator[BilingualText]:
         yield text(_judge(decision, worth))
         key = "third_costs_and_saves" if saved >= 0 else "third_costs_and_adds"
         value = format_modelled_money(abs(saved), currency)
-        yield text(key, format_money(price, currency), value, _describe_effects(worth))
+        base = text("choice_above") if decision.chosen else same(decision.subject)
+        yield text(key, format_money(price, currency), value, _describe_effects(worth), base)
     elif price is not None:
         yield text("third_costs", format_money(price, currency), _describe_effects(worth))
     else:
@@ -58,11 +59,14 @@ def _judge(decision: Decision, worth: CostBenefit) -> str:
 
 
 def _describe_effects(worth: CostBenefit) -> BilingualText:
-    """Name the yearly change in downtime and in lost payments."""
+    """Name the yearly change in downtime, in reduced service and in lost payments."""
     saved_s, payments = worth.saved_downtime_s.value, worth.saved_payments.value
     effects = [
         text("less_downtime" if saved_s >= 0 else "more_downtime", format_time(abs(saved_s)))
     ]
+    if round(reduced_s := worth.saved_reduced_service_s.value):
+        key = "less_reduced_service" if reduced_s > 0 else "more_reduced_service"
+        effects.append(text(key, format_time(abs(reduced_s))))
     if round(payments, 1):
         key = "fewer_lost" if payments > 0 else "more_lost"
         effects.append(text(key, format_payments(abs(payments))))

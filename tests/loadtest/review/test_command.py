@@ -303,7 +303,7 @@ def test_review_page_is_accessible_and_has_no_broken_links(page):
 @pytest.mark.soak
 @pytest.mark.parametrize(
     "arguments",
-    ["--no-run", "--published --rtt-ms=14", "--published --rtt-ms=14 OWN"],
+    ["--no-run", "--published --rtt-ms=14", "--published --rtt-ms=14 OWN", "MANUAL"],
 )
 def test_decision_fits_a_phone_and_prints_on_one_page(tmp_path, arguments):
     if arguments == "--no-run":
@@ -316,6 +316,10 @@ def test_decision_fits_a_phone_and_prints_on_one_page(tmp_path, arguments):
     arguments = arguments.replace("OWN", " ".join(map(str, own_designs)))
     costs = "[business]\ndowntime_per_hour = 500_000_000\nlost_payment = 10_000"
     (own := tmp_path / "own.toml").write_text(TARGETS_AND_PRICES + costs)
+    if arguments == "MANUAL":  # its choice has a file and a column of its own
+        example = re.search("```toml\n(.*?)```", (PROJECT / "docs/review.md").read_text(), re.S)[1]
+        own.write_text(example.replace("[targets]", "[targets]\npeak_per_s = 5000"))
+        arguments = "--published"
     assert review(tmp_path, *arguments.split(), "--assumptions", str(own)).exit_code == 0
     with browser() as chromium:
         for language in ("en", "ja"):
@@ -332,7 +336,6 @@ def test_decision_fits_a_phone_and_prints_on_one_page(tmp_path, arguments):
             tab.set_viewport_size({"width": 680, "height": 900})  # A4 without its margins
             assert tab.evaluate("document.documentElement.scrollWidth") <= 680  # or all shrinks
             tab.evaluate("document.querySelectorAll('.part').forEach(each => each.open = false)")
-            tab.add_style_tag(content="main { padding: 0; }")
             assert len(re.findall(rb"/Type /Page\b", tab.pdf(prefer_css_page_size=True))) == 1
             tab.emulate_media(media="screen")
             assert_accessible(tab)

@@ -290,10 +290,9 @@ def test_conclusion_names_the_cheapest_design_that_meets_every_target():
     targets = replace(TARGETS, overlapping_failures=False, availability_percent=None)
     busy = [replace(run, busy_share=0.9) for run in completed(PLAN)]
     review, estimates, decision = decided(busy, targets=targets, prices=PRICES)
-    assert [each.en for each in conclusion(review, estimates, decision)[:2]] == [
-        "For your targets, choose the design with 2 + 2 servers.",
-        "The sum to approve is ¥1,200 a year.",
-    ]
+    choice, price, *_ = conclusion(review, estimates, decision)
+    assert choice.en == "For your targets, choose the design with 2 + 2 servers."
+    assert price.en.startswith("The sum to approve is ¥1,200 a year.")
     assert (tone(review, decision), tone(*decided()[::2])) == ("pass", "fail")
 
 
@@ -368,7 +367,8 @@ def test_straddled_target_does_not_hide_an_unmeasured_failure():
 def test_cost_uses_a_topologys_own_prices_and_names_what_has_none():
     own = {"legacy-2node": {"prices": {"server": 1, "witness": 0}}}
     prices = replace(PRICES, witness=None)
-    assert cells("cost", prices=prices, topology=own)[::2] == ["at least ¥26,410", "¥20,213"]
+    shown = cells("cost", prices=prices, topology=own)  # the choice is a pair in each site
+    assert shown == ["at least ¥24,410", "at least ¥26,410", "¥20,213"]
     assert "No price for: witness" in notes(prices=prices)
 
 

@@ -115,7 +115,7 @@ def test_item_without_a_price_leaves_the_net_gain_open(decided):
 @pytest.mark.parametrize(
     "tables",
     [
-        {"prices": replace(PRICES, witness=None)},
+        {"prices": replace(PRICES, server=None)},
         {"topology": {DESIGN: {"prices": asdict(PRICES)}}},
     ],
 )

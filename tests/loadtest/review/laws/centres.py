@@ -36,10 +36,12 @@ class Runs:
     """The published runs, without those that a `(topology, scenario)` in `dropped` could borrow.
 
     The capacity of each topology in `bounded` is a lower bound without a share, as in format 8.
+    If they are `unlucky`, the new design's leader loses a payment when it fails.
     """
 
     dropped: tuple[tuple[str, str], ...] = ()
     bounded: tuple[tuple[str, float], ...] = ()
+    unlucky: bool = False
 
 
 @dataclass(frozen=True)
@@ -105,6 +107,8 @@ def _build_review(subset, own_file):
         found = dict(run.observations)
         if run.capacity and run.name in bounds:
             found["capacity"] = Capacity(bounds[run.name], lower_bound=True)
+        if subset.unlucky and run.name == NEW and "leader" in found:
+            found["leader"] = structs.replace(found["leader"], lost=1)
         for name, scenario in subset.dropped:
             if agree(SCENARIOS[scenario], topologies[name], run.topology):
                 found.pop(scenario, None)

@@ -70,10 +70,12 @@ def sum_to_approve_is_the_price_of_the_file_less_the_present_system(answer):
     price = sum(kept[key] * present[key] + (items[key] - kept[key]) * new[key] for key in ITEMS)
     extra = price - sum(count * present[key] for key, count in PRESENT_ITEMS.items())
     wanted = f"sum to approve is ¥{extra:,} a" if extra >= 0 else f"¥{-extra:,} a year less than"
-    assert wanted in answer.paragraphs[1]
+    assert wanted in answer.text
     if new["witness"] and not present["witness"]:
         wanted = "adds nothing for it" if kept["witness"] else "includes a witness"
-        assert wanted in answer.paragraphs[1]
+        assert wanted in answer.text
+    elif new["witness"] == present["witness"]:
+        assert "adds nothing for it" in answer.text
     return True
 
 
@@ -210,21 +212,81 @@ def third_node_is_judged_as_the_choice_is(answer):
     return True
 
 
-def missing_price_supports_no_claim(answer):
+def omit_price(answer, items):
+    """Return the answer to the same centre without the general price of one of these items."""
     centre = answer.centre
-    missing = random.Random(repr(centre)).choice(ITEMS)
-    unpriced = Answer(
-        replace(centre, prices={key: yen for key, yen in centre.prices.items() if key != missing})
-    )
-    decision = unpriced.decision
-    if not any(decision.candidates[name].cost.unpriced for name in decision.chosen):
+    missing = random.Random(repr(centre)).choice(items)
+    prices = {key: yen for key, yen in centre.prices.items() if key != missing}
+    return Answer(replace(centre, prices=prices))
+
+
+def missing_price_supports_no_claim(answer):
+    """Whatever is said without a price must hold for the price that was left out."""
+    unpriced = omit_price(answer, ITEMS)
+    if not unpriced.decision.chosen:
         return False
-    assert not CHEAPEST.search(unpriced.text), missing
-    assert not re.search("sum to approve|equipment costs", unpriced.text), missing
-    if "may be cheaper" in answer.text and not centre.business.has_costs:
-        assert "may be cheaper" in unpriced.text, missing
+    offered = [unpriced.decision.candidates[name].topology for name in unpriced.decision.chosen]
+    assert answer.choice.topology in offered
+    is_same = unpriced.choice.topology == answer.choice.topology
+    if claim := re.search(r"sum to approve is \S+|equipment costs \S+", unpriced.text):
+        assert is_same
+        assert claim[0] in answer.text
+    if CHEAPEST.search(unpriced.text):
+        assert is_same
+        assert CHEAPEST.search(answer.text)
+    if not is_same and answer.centre.business.has_costs:
+        assert "give the missing prices" in unpriced.text
+        assert not (unpriced.choice.targets and unpriced.colour == "pass")
     third_node_is_judged_as_the_choice_is(unpriced)
-    return True
+    return not is_same
+
+
+def price_that_every_candidate_pays_alike_is_not_needed(answer):
+    if not (
+        items := [e for e in ("site", "link", "witness") if e not in answer.centre.present_prices]
+    ):
+        return False
+    unpriced = omit_price(answer, items)
+    assert unpriced.decision.chosen == answer.decision.chosen
+    assert unpriced.paragraphs[0] == answer.paragraphs[0]
+    assert unpriced.colour == answer.colour
+    claim = re.search(r"sum to approve is \S+", answer.text)
+    assert not claim or claim[0] in unpriced.text
+    return bool(claim)
+
+
+def saving_of_the_third_node_is_that_of_its_named_effects(answer):
+    worth, business = answer.decision.third_node, answer.centre.business
+    if not (sentence := re.search(r"With the rest of .*?\.( |$)", answer.text)):
+        return False
+    effects = {
+        "downtime": worth.saved_downtime_s.value * (business.downtime_per_hour or 0) / 3600,
+        "lost payments": worth.saved_payments.value * (business.lost_payment or 0),
+    }
+    saved = worth.net_gain.value + worth.cost.yearly_yen
+    is_reduced = abs(saved - sum(effects.values())) > max(
+        1, (business.downtime_per_hour or 0) / 3600
+    )
+    assert not is_reduced or "reduced service" in sentence[0]
+    assert ("the choice above" in sentence[0]) == bool(answer.decision.chosen)
+    return is_reduced
+
+
+def rpo_that_a_larger_purchase_missed_is_not_green(answer):
+    if answer.centre.targets.rpo_s is not None:
+        centre = answer.centre.with_targets(rpo_s=0, rto_s=None, availability_percent=None)
+        answer = Answer(replace(centre, runs=replace(centre.runs, unlucky=True)))
+    decision = answer.decision
+    if not decision.chosen or decision.subject not in decision.combinations:
+        return False
+    ours = set(decision.combinations[decision.subject])
+    is_doubtful = any(
+        ours < set(bought) and decision.candidates[name].targets.get("rpo") == "missed"
+        for name, bought in decision.combinations.items()
+    )
+    assert ("RPO is not assured" in answer.text) == is_doubtful
+    assert not (is_doubtful and answer.colour == "pass")
+    return is_doubtful
 
 
 def option_that_may_be_cheaper_has_equipment_below_the_total(answer):
@@ -292,4 +354,7 @@ LAWS = (
     third_node_is_judged_as_the_choice_is,
     missing_price_supports_no_claim,
     option_that_may_be_cheaper_has_equipment_below_the_total,
+    price_that_every_candidate_pays_alike_is_not_needed,
+    saving_of_the_third_node_is_that_of_its_named_effects,
+    rpo_that_a_larger_purchase_missed_is_not_green,
 )

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from deploy.topology.derived import with_one_switch
 from loadtest.availability.estimate import Estimate
-from loadtest.review import changes, choice_file, decision, purchases, targets
-from loadtest.review.costs import count_items, price
+from loadtest.review import changes, choice_file, decision, purchases, targets, third_node
+from loadtest.review.costs import Cost, count_items, price
 from loadtest.review.ranges import YearlyFigures
 from loadtest.review.targets import Doubt, TargetStatus
 from tests.loadtest.review.laws import rules
@@ -118,7 +118,7 @@ def third_node_has_the_present_failure_rates(patch):
 
 
 def missing_price_counts_as_zero(patch):
-    patch.setattr(decision.Decision, "is_priced", property(lambda self: bool(self.chosen)))
+    patch.setattr(Cost, "omits_no_more_than", lambda *_: True)
 
 
 def every_unmeasured_candidate_may_be_cheaper(patch):
@@ -126,6 +126,24 @@ def every_unmeasured_candidate_may_be_cheaper(patch):
         return [name for name, each in self.candidates.items() if not each.is_measured]
 
     patch.setattr(decision.Decision, "list_rivals", list_rivals)
+
+
+def any_missing_price_makes_all_candidates_tie(patch):
+    patch.setattr(Cost, "omits_no_more_than", lambda self, _: not self.unpriced)
+
+
+def reduced_service_is_not_named(patch):
+    describe = third_node._describe_effects
+
+    def without_it(worth):
+        nothing = worth.saved_reduced_service_s.map(lambda _: 0)
+        return describe(dataclasses.replace(worth, saved_reduced_service_s=nothing))
+
+    patch.setattr(third_node, "_describe_effects", without_it)
+
+
+def choice_is_judged_by_its_own_runs_alone(patch):
+    patch.setattr(decision.Decision, "find_loss_beyond_choice", lambda _: ())
 
 
 PLANTED = (
@@ -143,6 +161,9 @@ PLANTED = (
     third_node_has_the_present_failure_rates,
     missing_price_counts_as_zero,
     every_unmeasured_candidate_may_be_cheaper,
+    any_missing_price_makes_all_candidates_tie,
+    reduced_service_is_not_named,
+    choice_is_judged_by_its_own_runs_alone,
 )
 
 
