@@ -23,7 +23,7 @@ from loadtest.review.observations import (
     find_latest_node_cpu,
 )
 from loadtest.review.plan import Plan
-from loadtest.review.scenarios import CAPACITY, SCENARIOS, STEADY, Scenario
+from loadtest.review.scenarios import CAPACITY, SCENARIOS, SLOW_STANDBY, STEADY, Scenario
 from loadtest.review.variants import Variant
 
 NOISE_MS: Final = 300.0
@@ -307,6 +307,8 @@ class Review:
     estimated_columns: tuple[str, ...] = ()
     combinations: tuple[str, ...] = ()
     capacity_node_cpu: float | None = None
+    # These began with format 9. They have their own key, so that a stored review keeps its JSON.
+    newer_scenarios: tuple[str, ...] = ()
 
     @property
     def runs(self) -> list[Run]:
@@ -364,6 +366,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
     failures = tuple(each.name for each in plan.scenarios(plan.design) if each.faults)
     is_partial = any(name not in plan.later_scenarios for name in left_out(plan))
     combinations = tuple(e.name for e in plan.further_runs() if e.name not in plan.columns())
+    newer = tuple(name for name in plan.later_scenarios if name == SLOW_STANDBY.name)
     return Review(
         design=plan.design,
         rate=plan.rate,
@@ -379,7 +382,8 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
         derived=tuple(name for name in systems if name not in (*plan.topologies, *combinations)),
         earlier_procedure=plan.earlier_procedure,
         is_built_in=plan.is_design_built_in,
-        later_scenarios=plan.later_scenarios,
+        later_scenarios=tuple(name for name in plan.later_scenarios if name not in newer),
+        newer_scenarios=newer,
         latency_rate=plan.latency_rate,
         combinations=combinations,
         capacity_node_cpu=find_latest_node_cpu(runs),

@@ -156,7 +156,8 @@ def is_loss_untested(system: System, name: str) -> bool:
 def _missing(review: Review, system: System, group: Iterable[Scenario]) -> list[str]:
     """Name the failures that apply to a system and have no result, even if left out on purpose."""
     names = (each.name for each in group if not each.unsupported(system.topology))
-    return [each for each in names if each not in (*system.failures, *review.later_scenarios)]
+    settled = (*system.failures, *review.later_scenarios, *review.newer_scenarios)
+    return [each for each in names if each not in settled]
 
 
 def _worst_figure(samples: Sequence[_Sample], limit: float | None) -> Figure:

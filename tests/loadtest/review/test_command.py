@@ -251,6 +251,14 @@ def test_review_results_in_file_format_6_have_the_slow_site():
     assert not systems["legacy-2node"].failures["site-slow-disks"].tolerated
 
 
+def test_review_in_file_format_8_keeps_its_later_scenarios(tmp_path):
+    document = json.loads((Path(__file__).with_name("format8") / RESULTS).read_text())
+    document["plan"]["chosen_scenarios"] = []
+    (tmp_path / RESULTS).write_text(json.dumps(document))
+    results = summarise(ReviewStore(tmp_path).plan, [])
+    assert (results.later_scenarios, results.newer_scenarios) == ((), ("standby-slow-disks",))
+
+
 @pytest.mark.parametrize("omitted", ["capacity", "leader"])
 def test_review_in_file_format_6_lacks_no_scenario_that_was_added_later(tmp_path, omitted):
     document = json.loads((Path(__file__).with_name("format6") / RESULTS).read_text())
