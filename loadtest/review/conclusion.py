@@ -150,8 +150,8 @@ def _witness(decision: Decision) -> Iterator[BilingualText]:
             if each.cost.items.get("witness") or "witness" in each.cost.upgrades
         }
         # A design that is no combination is priced as a whole, as if it had every purchase.
-        is_paid = payers.intersection(decision.combinations.get(decision.subject, payers))
-        is_paid = is_paid or not old.cost.items.get("witness")
+        bought = payers.intersection(decision.combinations.get(decision.subject, payers))
+        is_paid = bought or not old.cost.items.get("witness")
         yield text("witness_paid" if is_paid else "witness_as_today")
 
 
