@@ -69,10 +69,16 @@ def _describe(review: Review, decision: Decision, name: str) -> BilingualText:
 
 
 def _advise(review: Review, decision: Decision, names: Sequence[str]) -> BilingualText:
-    """Say how to get any of these candidates, without those that only add to another one."""
+    """Say how to get any of these candidates, without those that only add to another one.
+
+    A design that replaces the present system is offered only if no combination is among them.
+    """
     combinations = {n: set(decision.combinations[n]) for n in names if n in decision.combinations}
     if decision.old_system in names:
         combinations[decision.old_system] = set()
+    if not combinations:
+        designs = [_describe(review, decision, name) for name in names]
+        return text("choose", reduce(partial(text, "either"), designs))
     options = []
     for bought in sorted(combinations.values(), key=len):
         if not bought:
@@ -80,8 +86,6 @@ def _advise(review: Review, decision: Decision, names: Sequence[str]) -> Bilingu
         elif not any(other < bought for other in combinations.values()):
             purchases = [text(f"a_{change}") for change in decision.purchases if change in bought]
             options.append(text("buy", words.listed(purchases)))
-    if designs := [_describe(review, decision, n) for n in names if n not in combinations]:
-        options.append(text("choose", reduce(partial(text, "either"), designs)))
     return reduce(partial(text, "or_else"), options)
 
 
@@ -109,9 +113,14 @@ def _choice(review: Review, decision: Decision) -> Iterator[BilingualText]:
 def _doubts(decision: Decision) -> Iterator[BilingualText]:
     """Yield why the choice may not be the best one, or may not meet its targets."""
     if items := _list_open_prices(decision):
-        yield text("open_without_prices", words.listed([text(f"item_{key}") for key in items]))
+        yield text("open_without_prices", _name_prices(items))
     if added := decision.find_loss_beyond_choice():
         yield text("rpo_not_assured", words.listed([text(f"a_{change}") for change in added]))
+
+
+def _name_prices(items: Iterable[str]) -> BilingualText:
+    """Name the items whose prices are missing."""
+    return words.listed([text(f"item_{key}") for key in items])
 
 
 def _list_open_prices(decision: Decision) -> list[str]:
@@ -244,5 +253,5 @@ def _gaps(review: Review, decision: Decision) -> Iterator[BilingualText]:
         yield words.name_targets(keys)
     if not decision.targets.overlapping_failures and design.targets.keys() & {"rto", "rpo"}:
         yield text("two_failures")
-    if (design.worth or design).cost.unpriced:
-        yield text("full_price")
+    if items := (design.worth or design).cost.unpriced or decision.list_deciding_prices():
+        yield text("full_price", _name_prices(items))

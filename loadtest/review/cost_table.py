@@ -30,7 +30,8 @@ def round_costs(decision: Decision) -> YearlyCosts | None:
     """Return the costs of the subject; None without a present system, prices or outage costs.
 
     Only outages are rounded, and every sum is taken afterwards. The unit leaves each gain at least
-    two digits, so that rounding cannot reverse one.
+    two digits, so that rounding cannot reverse one. The saving is rounded as a whole, so the net
+    gain is off by at most half a unit.
     """
     choice = decision.candidates[decision.subject]
     if not (choice.worth and choice.worth.net_gain):
@@ -42,7 +43,8 @@ def round_costs(decision: Decision) -> YearlyCosts | None:
     savings = (-gain - price for gain, price in zip(gains, prices, strict=True))
     exact = list(accumulate(savings, initial=old.outage_cost or 0))
     least = min((abs(e) for e in (*gains, sum(gains), *exact) if abs(e) >= 10), default=10)
-    outages = [round(each, 1 - math.floor(math.log10(least))) for each in exact]
+    digits = 1 - math.floor(math.log10(least))
+    outages = [round(exact[-1], digits) + round(each - exact[-1], digits) for each in exact]
     steps = zip(decision.bought, prices, pairwise(outages), strict=False)
     return YearlyCosts(
         (old.cost.yearly_yen or 0, choice.cost.yearly_yen or 0),

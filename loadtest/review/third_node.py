@@ -26,17 +26,17 @@ def explain(decision: Decision) -> Iterator[BilingualText]:
     if worth is None:
         return
     price = worth.cost.yearly_yen
+    base = text("choice_above") if decision.chosen else same(decision.subject)
     if worth.net_gain and price is not None:
         saved = worth.net_gain.value + price
         yield text(_judge(decision, worth))
         key = "third_costs_and_saves" if saved >= 0 else "third_costs_and_adds"
         value = format_modelled_money(abs(saved), currency)
-        base = text("choice_above") if decision.chosen else same(decision.subject)
         yield text(key, format_money(price, currency), value, _describe_effects(worth), base)
     elif price is not None:
-        yield text("third_costs", format_money(price, currency), _describe_effects(worth))
+        yield text("third_costs", format_money(price, currency), _describe_effects(worth), base)
     else:
-        yield text("third_gives", _describe_effects(worth))
+        yield text("third_gives", _describe_effects(worth), base)
     if part := worth.largest_saving:
         yield text("largest_saving", causes_label(part.causes), format_time(part.downtime_s))
     if worth.is_measured and worth.reversal:

@@ -8,6 +8,7 @@ import re
 import tomllib
 from collections import Counter
 from dataclasses import replace
+from functools import lru_cache
 
 import pytest
 
@@ -212,6 +213,7 @@ def third_node_is_judged_as_the_choice_is(answer):
     return True
 
 
+@lru_cache(maxsize=2)
 def omit_price(answer, items):
     """Return the answer to the same centre without the general price of one of these items."""
     centre = answer.centre
@@ -246,7 +248,7 @@ def price_that_every_candidate_pays_alike_is_not_needed(answer):
         items := [e for e in ("site", "link", "witness") if e not in answer.centre.present_prices]
     ):
         return False
-    unpriced = omit_price(answer, items)
+    unpriced = omit_price(answer, tuple(items))
     assert unpriced.decision.chosen == answer.decision.chosen
     assert unpriced.paragraphs[0] == answer.paragraphs[0]
     assert unpriced.colour == answer.colour
@@ -257,7 +259,9 @@ def price_that_every_candidate_pays_alike_is_not_needed(answer):
 
 def saving_of_the_third_node_is_that_of_its_named_effects(answer):
     worth, business = answer.decision.third_node, answer.centre.business
-    if not (sentence := re.search(r"With the rest of .*?\.( |$)", answer.text)):
+    sentence = re.search(r"With the rest of .*?\.( |$)", answer.text)
+    assert ("the choice above" in sentence[0]) == bool(answer.decision.chosen)
+    if not worth.net_gain:
         return False
     effects = {
         "downtime": worth.saved_downtime_s.value * (business.downtime_per_hour or 0) / 3600,
@@ -268,7 +272,6 @@ def saving_of_the_third_node_is_that_of_its_named_effects(answer):
         1, (business.downtime_per_hour or 0) / 3600
     )
     assert not is_reduced or "reduced service" in sentence[0]
-    assert ("the choice above" in sentence[0]) == bool(answer.decision.chosen)
     return is_reduced
 
 
@@ -300,6 +303,34 @@ def option_that_may_be_cheaper_has_equipment_below_the_total(answer):
     possible = [each for each in others if each.cost.yearly_yen < total]
     assert int(claim[1]) <= len(possible)
     return True
+
+
+def printed_net_gain_is_close_to_the_exact_one(answer):
+    claim = re.search(r"which leaves a net (gain|loss) of ¥([\d,.]*\d)([MB]?)", answer.text)
+    if not claim:
+        return False
+    size = float(claim[2].replace(",", "")) * {"": 1, "M": 1e6, "B": 1e9}[claim[3]]
+    exact = sum_total(answer, OLD) - sum_total(answer, answer.decision.subject)
+    assert (size if claim[1] == "gain" else -size) == pytest.approx(exact, rel=0.05, abs=1)
+    return True
+
+
+def price_that_withholds_the_sum_is_named(answer):
+    unpriced = omit_price(answer, ITEMS)
+    (item,) = set(ITEMS) - unpriced.centre.prices.keys()
+    claim = re.compile("sum to approve|equipment costs")
+    if not claim.search(answer.text) or claim.search(unpriced.text):
+        return False
+    assert re.search(rf"(missing prices: |lack of prices \(){item}", unpriced.text), item
+    return True
+
+
+def advice_offers_no_replacement_beside_an_extension(answer):
+    unpriced = omit_price(answer, ITEMS)
+    decision = unpriced.decision
+    is_extension = [name in decision.combinations for name in decision.chosen]
+    assert not (any(is_extension) and "choose" in unpriced.paragraphs[0].lower())
+    return any(is_extension) and not all(is_extension)
 
 
 def every_reversal_of_a_claim_is_printed(answer):
@@ -357,4 +388,7 @@ LAWS = (
     price_that_every_candidate_pays_alike_is_not_needed,
     saving_of_the_third_node_is_that_of_its_named_effects,
     rpo_that_a_larger_purchase_missed_is_not_green,
+    printed_net_gain_is_close_to_the_exact_one,
+    price_that_withholds_the_sum_is_named,
+    advice_offers_no_replacement_beside_an_extension,
 )

@@ -6,9 +6,19 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from deploy.bilingual import same
 from deploy.topology.derived import with_one_switch
 from loadtest.availability.estimate import Estimate
-from loadtest.review import changes, choice_file, decision, purchases, targets, third_node
+from loadtest.review import (
+    changes,
+    choice_file,
+    conclusion,
+    cost_table,
+    decision,
+    purchases,
+    targets,
+    third_node,
+)
 from loadtest.review.costs import Cost, count_items, price
 from loadtest.review.ranges import YearlyFigures
 from loadtest.review.targets import Doubt, TargetStatus
@@ -146,6 +156,31 @@ def choice_is_judged_by_its_own_runs_alone(patch):
     patch.setattr(decision.Decision, "find_loss_beyond_choice", lambda _: ())
 
 
+def each_cost_is_rounded_by_itself(patch):
+    def round_costs(decided):
+        if found := cost_table.round_costs(decided):
+            outages = tuple(float(f"{each:.2g}") for each in found.outages)
+            return dataclasses.replace(found, outages=outages)
+        return None
+
+    patch.setattr(conclusion, "round_costs", round_costs)
+
+
+def missing_prices_are_not_named(patch):
+    patch.setattr(conclusion, "_name_prices", lambda _: same("some"))
+
+
+def replacement_is_advised_first(patch):
+    advise = conclusion._advise
+    patch.setattr(
+        conclusion,
+        "_advise",
+        lambda review, decided, names: advise(
+            review, decided, [e for e in names if e not in decided.combinations] or names
+        ),
+    )
+
+
 PLANTED = (
     witness_comes_with_automatic_failover,
     file_lacks_the_second_switch,
@@ -164,6 +199,9 @@ PLANTED = (
     any_missing_price_makes_all_candidates_tie,
     reduced_service_is_not_named,
     choice_is_judged_by_its_own_runs_alone,
+    each_cost_is_rounded_by_itself,
+    missing_prices_are_not_named,
+    replacement_is_advised_first,
 )
 
 
