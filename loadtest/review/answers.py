@@ -10,20 +10,24 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from deploy.bilingual import same
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.estimate import Estimate
-from loadtest.review import modelled, scenarios, third_node, words
+from loadtest.drills.faults.machine import SlowDisk
+from loadtest.review import capacity, modelled, scenarios, third_node, words
 from loadtest.review.candidates import systems_without
 from loadtest.review.change_table import name_items
-from loadtest.review.combinations import SECOND_SWITCH, STANDBY, THIRD_NODE
+from loadtest.review.combinations import AUTOMATIC_FAILOVER, SECOND_SWITCH, STANDBY, THIRD_NODE
 from loadtest.review.comparisons import NEW, Comparison, describe_outcome, quote_titles
 from loadtest.review.completion import list_donors, with_borrowed
+from loadtest.review.costs import count_items
 from loadtest.review.decision import Decision, decide
 from loadtest.review.scenarios import SCENARIOS, Scenario
-from loadtest.review.summary import Benefit, Review, benefit
+from loadtest.review.summary import Benefit, Outcome, Review, benefit
 from loadtest.review.words import text
 from loadtest.review.worth import CostBenefit
 from loadtest.review.yearly_cells import format_time
+from loadtest.verdicts.server_size import PEAK_SHARE
 
 _NETWORK_FAILURES: Final = (scenarios.SWITCH, scenarios.LOSSY_SWITCH, scenarios.STANDBY)
 _SERVER_FAILURES: Final = tuple(
@@ -37,6 +41,14 @@ _SITE_FAILURES: Final = tuple(
     if each not in (*_NETWORK_FAILURES, *_SERVER_FAILURES) and not each.planned
 )
 _UNCLEAR: Final = (Benefit.NOTHING, Benefit.FASTER_ONCE, Benefit.SLOWER_ONCE)
+_CHANGE_NAMES: Final = {
+    THIRD_NODE: "a third server",
+    STANDBY: "an identical standby with synchronous replication",
+    SECOND_SWITCH: "a second switch",
+    AUTOMATIC_FAILOVER: "automatic failover",
+}
+_ASSUMED: Final = {SECOND_SWITCH: "the second switch", AUTOMATIC_FAILOVER: "automatic failover"}
+"""The changes that the renewal's public notice does not name (docs/comparison.md)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +82,12 @@ def summarise_renewal(findings: Findings) -> list[str]:
     answer = [f"**{words.headline(new, NEW).en}**"]
     names = [f"The new design is `{new.name}`, with {words.count_servers(new.topology).en}."]
     price = [renewal.compare_latency(), renewal.compare_capacity()]
+    exceptions = []
+    if missed := [key for key, outcome in new.unplanned.items() if not outcome.tolerated]:
+        exceptions = [
+            f"The new design [does not tolerate](#what-the-new-design-does-not-survive) "
+            f"{quote_titles(missed)}."
+        ]
     yearly = []
     if old:
         if old.unplanned:
@@ -78,17 +96,91 @@ def summarise_renewal(findings: Findings) -> list[str]:
             f"The old design is `{old.name}`, with {words.count_servers(old.topology).en}."
         )
         price.insert(0, _state_price(decision.designs[new.name].worth, "The renewal's price"))
+        if count_items(new.topology)["witness"] and count_items(old.topology)["witness"]:
+            price.insert(1, "Add a witness in a third location, unless you have one.")
         if findings.has_yearly_figures(new.name, old.name):
             after, before = (format_time(findings.estimates[e.name].downtime_s) for e in (new, old))
             yearly.append(
                 f"With assumed failure rates, the [yearly model](availability.md) gives the new "
                 f"design {after} of downtime a year, and the old design {before}."
             )
+            if unavoidable_s := findings.estimates[new.name].unavoidable_s:
+                yearly.append(
+                    f"Of the new design's {after}, {format_time(unavoidable_s)} are assumed "
+                    "software faults, operator errors and planned stops, which no design avoids."
+                )
             if key := decision.largest_influence:
                 compared = [findings.estimates[each.name] for each in (new, old)]
                 assumption = words.describe_assumption(key, compared, findings.estimates.values())
                 yearly.append(words.capitalise(text("saving_depends_on", assumption)).en)
-    return _join(answer, names, price, yearly)
+    return _join([*answer, *exceptions], names, list(_list_changes(findings)), price, yearly)
+
+
+def _list_changes(findings: Findings) -> Iterator[str]:
+    """Yield the renewal's changes, which of them are assumed, and what depends on those."""
+    decision = findings.decision
+    changes = [change for change in _CHANGE_NAMES if change in decision.purchases]
+    if not changes:
+        return
+    yield f"The renewal adds {_list([_CHANGE_NAMES[change] for change in changes])}."
+    assumed = [change for change in changes if change in _ASSUMED]
+    if not assumed:
+        return
+    called = _list([_ASSUMED[change] for change in assumed])
+    yield (
+        f"This page assumes {called}, which the centre's "
+        "[public notice](comparison.md#method-and-assumptions) does not name."
+    )
+    omissions = {_ASSUMED[change]: [change] for change in assumed}
+    if len(assumed) > 1:
+        omissions["both"] = assumed
+    names = {frozenset(bought): name for name, bought in decision.combinations.items()}
+    counts = []
+    for phrase, omitted in omissions.items():
+        if name := names.get(frozenset(changes).difference(omitted)):
+            system = with_borrowed(findings.review, name, decision.candidates[name].topology)
+            if system.unplanned:
+                counts.append(f"{system.tolerated} of {len(system.unplanned)} without {phrase}")
+    if counts:
+        yield (
+            "Of the failures that were measured or can be estimated, the new design tolerates "
+            f"{_list(counts)}."
+        )
+
+
+def size_servers(findings: Findings, peaks_per_s: Sequence[float]) -> list[str]:
+    """Say how many cores each server of both designs needs for each of these peaks."""
+    renewal = findings.renewal
+    designs = {"the new design": renewal.new, "the old design": renewal.other}
+    sentences, largest = [], 0.0
+    for peak in peaks_per_s:
+        sizes = []
+        for called, system in designs.items():
+            if system and (cores := system.estimate_cores(peak)):
+                sizes.append(f"{capacity.format_size(system, cores).en} in {called}")
+                largest = max(largest, cores)
+        if sizes:
+            sentences.append(f"For {peak:,.0f} requests/s, each server needs {_list(sizes)}.")
+    if not sentences:
+        return ["The size of a server has not been measured."]
+    if largest > 1:
+        sentences.append(
+            "A leader can use little more than one core, so a larger size needs a faster processor."
+        )
+    else:
+        sentences.append(
+            "A leader can use little more than one core, and each size is within that."
+        )
+    method = [
+        f"The sizes are extrapolated from the worst run, so that the peak uses {PEAK_SHARE:.0%} "
+        "of them. They are in cores of the test machine's processor.",
+        "The [ranges of the capacities](#without-a-failure) show whether the designs differ.",
+        "A size covers the settlement server's process alone, with every server running. Add cores "
+        "for the operating system, etcd and a coordinator.",
+        "[`./kessai capacity`](capacity.md) gives the size on your processor, also after the loss "
+        "of a node or a site.",
+    ]
+    return _join(sentences, method)
 
 
 def judge_servers(findings: Findings) -> list[str]:
@@ -176,6 +268,11 @@ def judge_third_node(findings: Findings) -> list[str]:
         if keys:
             paragraphs.append(f"The third node {introduction} in these failures:")
             paragraphs.append("\n".join(comparison.list_downtimes(keys)))
+    if scenarios.FOLLOWER.name in better:
+        paragraphs.append(
+            "A pair pauses for [`eviction_ms`](topology.md#timings) whenever a server stops, also "
+            "for maintenance. Three nodes still have a majority, and do not wait."
+        )
     if unclear:
         losses = sum(SCENARIOS[key].loses_site for key in unclear)
         sentence = (
@@ -223,7 +320,10 @@ def list_untolerated(findings: Findings) -> list[str]:
         if outcome.tolerated:
             continue
         item = f"- **{SCENARIOS[key].title.en}**{renewal.label(key, new)}. "
-        item += f"The new design {describe_outcome(outcome)}."
+        if key == scenarios.SLOW_STANDBY.name and outcome.resumed_safely and outcome.is_still_slow:
+            item += _describe_slow_standby(outcome)
+        else:
+            item += f"The new design {describe_outcome(outcome)}."
         if renewal.other and (old := renewal.other.failures.get(key)) and old.tolerated:
             item += " The old design tolerates this failure."
         if outcome.waiting:
@@ -238,6 +338,19 @@ def list_untolerated(findings: Findings) -> list[str]:
     if new.not_measured:
         paragraphs.append(f"Not measured: {quote_titles(new.not_measured)}.")
     return paragraphs
+
+
+def _describe_slow_standby(outcome: Outcome) -> str:
+    """Say what a slow standby costs a design that stays slow, but harms no payment."""
+    (fault,) = scenarios.SLOW_STANDBY.faults
+    assert isinstance(fault, SlowDisk)
+    assert outcome.added_latency_ms
+    return (
+        "Every payment [waits for the standby](slow-nodes.md#a-slow-standby-site-or-link). "
+        f"When each fsync there takes {fault.delay_ms:g} ms longer, the new design's mean latency "
+        f"rises by up to {outcome.added_latency_ms.greatest:,.0f} ms until the repair. "
+        "No payment is lost."
+    )
 
 
 def list_losses(review: Review) -> list[str]:
@@ -286,6 +399,11 @@ def _state_price(worth: CostBenefit | None, subject: str = "The price") -> str:
     """Name the equipment that a change adds; "" if it adds none."""
     items = name_items(worth.cost) if worth else []
     return f"{subject} in added equipment is {words.listed(items).en}." if items else ""
+
+
+def _list(phrases: Sequence[str]) -> str:
+    """Join phrases with commas and a final "and"."""
+    return words.listed([same(phrase) for phrase in phrases]).en
 
 
 def _join(*paragraphs: Sequence[str]) -> list[str]:

@@ -16,6 +16,7 @@ from loadtest.availability.assumptions import load_assumptions
 from loadtest.reports.markdown import Markers
 from loadtest.review import answers, chart, markdown, overview, published, tables, words
 from loadtest.review.answers import Findings
+from loadtest.review.candidates import list_designs
 from loadtest.review.cells import Table
 from loadtest.review.observations import Run, list_releases
 from loadtest.review.plan import Plan
@@ -24,6 +25,17 @@ from loadtest.review.yearly import anchor
 
 PAGE: Final = PROJECT / "docs" / "results.md"
 CHART_NAME: Final = "downtime.svg"
+_PEAKS_PER_S: Final = (400, 1_500)
+_NOT_COVERED: Final = """\
+- **A defect or a wrong setting in both sites.** An identical standby has the same defect, so a \
+failover does not help. The yearly model only assumes how often that happens, and for how long.
+- **A failover that was turned off.** The yearly model assumes that it works. Check yours with \
+[drills on your own hosts](drills-on-hosts.md).
+- **Overload.** The cluster [refuses the excess requests](overload.md), and the standby adds no \
+capacity.
+- **An outage of DNS,** if the [hosts' names](install.md) come from it.
+- **An outage of an acquirer,** such as a card company. \
+[Its payments are declined](operations/acquirer-down.md) in either design."""
 
 
 def write() -> None:
@@ -75,12 +87,16 @@ def _format_answers(findings: Findings) -> list[str]:
         *answers.judge_standby(findings),
         "## What the third node buys",
         *answers.judge_third_node(findings),
+        "## How large a server must be",
+        *answers.size_servers(findings, _PEAKS_PER_S),
         "## What the new design does not survive",
         *answers.list_untolerated(findings),
         "Waiting for a lost site saves its payments only if it returns. If the witness is lost "
         "too, an operator can [make the last site serve](operations/last-site.md), which may lose "
         "payments.",
-        "This covers only the review's [scenarios](review.md#scenarios).",
+        "### Outages that no scenario covers",
+        "Real outages also have causes outside the review's [scenarios](review.md#scenarios):",
+        _NOT_COVERED,
         "## Downtime by failure",
         f"![Median downtime of the old and the new design in each failure]({CHART_NAME})",
         notes,
@@ -95,7 +111,9 @@ def _format_tables(findings: Findings) -> list[str]:
     first_page = overview.list_tables(review, findings.estimates, findings.decision)
     designs = next(table for table in first_page if table.key == "designs")
     lines = markdown.section(replace(designs, notes=[*designs.notes, *designs.background]))
-    steady = tables.steady_state(review)
+    # The page does not explain the names of the other variants.
+    explained = {name: review.systems[name] for name in list_designs(review)}
+    steady = tables.steady_state(replace(review, systems=explained))
     if steady.rows:
         lines += markdown.section(_name_releases(review, steady))
     lines += _separate(["### Measuring again"])

@@ -264,3 +264,72 @@ def test_page_with_a_repeated_run_says_where_the_reason_is():
     page = page_of([unfinished, *runs])
     assert "did not finish as planned: 1" in page
     assert "The review's HTML page gives the reasons" in page
+
+
+def summary_of(page):
+    return page.partition("## The three promises")[0]
+
+
+def test_summary_names_the_four_changes_and_what_depends_on_the_assumed_ones():
+    summary = summary_of(page_of(completed(PLAN)))
+    assert re.search(
+        r"adds a third server, an identical standby .*, a second switch,? and automatic failover",
+        summary,
+    )
+    assert "assumes the second switch and automatic failover" in summary
+    assert re.search(
+        r"tolerates \d+ of \d+ without the second switch, "
+        r"\d+ of \d+ without automatic failover,? and \d+ of \d+ without both",
+        summary,
+    )
+    assert "Add a witness in a third location, unless you have one." in summary
+    assert "are assumed software faults" in summary
+
+
+def test_summary_names_the_failures_that_are_not_tolerated():
+    assert "“Network switch fails”" not in summary_of(page_of(completed(PLAN)))
+    page = page_of(with_results({(NEW, "switch"): OUTAGE}))
+    assert re.search("does not tolerate.*“Network switch fails”", summary_of(page))
+
+
+@pytest.mark.parametrize(("lost", "is_only_slow"), [(0, True), (3, False)])
+def test_slow_standby_is_given_its_cost_in_latency_unless_it_did_harm(lost, is_only_slow):
+    slow = replace(IMPACT, added_latency_ms=321, lost=lost)
+    page = page_of(with_results({(NEW, "standby-slow-disks"): slow}))
+    answer = section(page, "What the new design does not survive")
+    assert ("rises by up to 321 ms until the repair. No payment is lost" in answer) is is_only_slow
+    assert ("loses up to 3 approved payments" in answer) is not is_only_slow
+
+
+def test_pause_of_a_pair_is_explained_only_if_it_was_measured():
+    assert "eviction_ms" not in section(page_of(completed(PLAN)), "What the third node buys")
+    page = page_of(with_results({(PAIR, "follower"): replace(IMPACT, downtime_ms=600)}))
+    assert "eviction_ms" in section(page, "What the third node buys")
+
+
+@pytest.mark.parametrize(
+    ("old_rate", "old_size", "is_too_large"), [(1000, "0.65", False), (300, "2.2", True)]
+)
+def test_servers_are_sized_for_both_designs_and_a_size_beyond_one_core_is_marked(
+    old_rate, old_size, is_too_large
+):
+    new, old = Capacity(1200, node_cpu=0.3), Capacity(old_rate, node_cpu=0.3)
+    page = page_of(with_results({(NEW, "capacity"): new, (OLD, "capacity"): old}))
+    answer = section(page, "How large a server must be")
+    assert "For 400 requests/s, each server needs about 0.15 cores in the new design" in answer
+    assert (
+        "For 1,500 requests/s, each server needs about 0.54 cores in the new design "
+        f"and about {old_size} cores in the old design."
+    ) in answer
+    assert ("needs a faster processor" in answer) is is_too_large
+
+
+def test_no_size_is_given_without_a_capacity():
+    assert "has not been measured" in section(page_of([]), "How large a server must be")
+
+
+def test_latency_table_has_only_the_designs_that_the_page_explains():
+    table = section(page_of(completed(PLAN)), "Without a failure")
+    assert f"| {OLD} |" in table
+    assert f"| {NEW} |" in table
+    assert "async" not in table
