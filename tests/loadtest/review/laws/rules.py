@@ -357,7 +357,8 @@ def every_reversal_of_a_claim_is_printed(answer):
         assert (reversal in text) == is_reversed(worth), reversal
     if decision.chosen and not decision.advice.holds:
         assert "No single assumption" not in text
-        assert any(each.startswith("If ") for each in answer.paragraphs)
+        if decision.subject not in decision.advice.becomes:  # a tie reverses nothing
+            assert any(each.startswith("If ") for each in answer.paragraphs)
     return any(is_reversed(worth) for worth, _ in printed)
 
 
