@@ -27,7 +27,7 @@ def test_commands_name_the_remedy_if_the_servers_are_down_or_already_up(copy):
         assert copy.ctl("healthy", "old").returncode == 0
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_up_shows_the_log_and_stops_the_rest_if_a_server_cannot_start(copy):
     script = copy.folder / "server.py"
     failure = "import sys; assert '--idempotent' not in sys.argv, 'planted'\n"
@@ -38,7 +38,7 @@ def test_up_shows_the_log_and_stops_the_rest_if_a_server_cannot_start(copy):
     copy.assert_nothing_is_left()
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_down_spares_a_process_that_has_reused_a_recorded_pid(copy):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
         with copy.up():
@@ -48,7 +48,7 @@ def test_down_spares_a_process_that_has_reused_a_recorded_pid(copy):
         assert other.poll() is None
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_demo_leaves_nothing_behind_after_a_signal_during_the_fault(copy, number):
     def is_frozen():
@@ -70,7 +70,7 @@ def test_demo_leaves_nothing_behind_after_a_signal_during_the_fault(copy, number
     copy.assert_nothing_is_left()
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_demo_leaves_nothing_behind_if_the_drill_cannot_run(copy):
     (copy.folder / "freeze.toml").write_text("not a drill")
     result = copy.ctl("demo")

@@ -7,7 +7,7 @@ from tests.loadtest.examples.copies import Copy
 from tests.waiting import LIMIT_S, until
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_another_replica_that_has_caught_up_does_not_stand_in_for_the_follower(
     tmp_path, monkeypatch
 ):

@@ -13,7 +13,7 @@ from tests.compatibility.command_line import kessai
 from tests.loadtest.examples.copies import Copy
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_copy_runs_from_any_directory_and_imports_its_own_files(example, tmp_path):
     folder = tmp_path / "with a space" / example

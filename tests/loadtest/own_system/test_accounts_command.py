@@ -6,7 +6,7 @@ import pytest
 
 from tests.loadtest.own_system.wallet import FOLLOW_UPS, Wallet, count_wrong, list_claims
 
-pytestmark = pytest.mark.soak(ci=True)
+pytestmark = pytest.mark.soak
 
 ASYNCHRONOUS = """
     async def pay(self, payment):

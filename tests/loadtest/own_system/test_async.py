@@ -106,7 +106,7 @@ async def test_method_that_blocks_for_ever_ends_the_load(monkeypatch):
         await pay(pool_of(lambda: block(LIMIT_S)))
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "lists",
     [
@@ -122,7 +122,7 @@ def test_trial_is_found_by_any_kind_of_listing(shop, lists):
     assert len(shop.bookings()) == 1
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_load_of_an_asynchronous_client_is_verified(shop):
     shop.write(ASYNC_SHOP)
     done, result = shop.load("--verify")
@@ -131,7 +131,7 @@ def test_load_of_an_asynchronous_client_is_verified(shop):
     assert not any(affected(result).values())
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_blocking_method_is_named_and_fails_no_limit_of_the_system(shop):
     shop.write("async def pay(self, payment): return time.sleep(0.04) or Outcome.APPROVED")
     done, result = shop.load("--rate", 20, "--duration", 3, "--max-p99-ms", 30)

@@ -7,7 +7,7 @@ import pytest
 
 from tests.loadtest.own_system.results import SECRET, assert_no_secret
 
-pytestmark = pytest.mark.soak(ci=True)
+pytestmark = pytest.mark.soak
 
 CUTOVER = f"true {SECRET}"
 OPERATIONS = f"""

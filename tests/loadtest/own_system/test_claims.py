@@ -73,7 +73,7 @@ def test_situation_that_did_not_come_to_an_end_is_not_checked():
     assert "late-retries" not in topics(claims, is_checked=True)
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize("command", ["load", "drill", "verify"])
 def test_terminal_page_json_and_junit_show_the_same_list(shop, command):
     shop.shorten_quiet_period()

@@ -66,7 +66,7 @@ SLOW_SALE = """
 """
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_connecting_behind_the_clients_own_queue_fails_no_limit(shop):
     connect = """
     async def connect(self):
@@ -84,7 +84,7 @@ def test_backlog_for_a_thread_that_outlasts_the_drain_fails_no_check(shop):
     assert result["ruling"] == "inconclusive", done.stderr
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_stall_of_the_system_does_not_pass_if_the_client_has_one_thread(shop):
     stall_once = """
     async def pay(self, payment):

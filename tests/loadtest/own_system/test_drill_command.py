@@ -36,7 +36,7 @@ def test_drill_counts_duplicates_as_the_system_does_and_seals_no_secret(shop):
     assert log.stat().st_mode & 0o077 == 0
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_drill_of_the_guide_has_a_verdict_for_a_system_that_takes_250_ms(shop):
     shop.shorten_quiet_period()
     shop.write(
@@ -50,7 +50,7 @@ def test_drill_of_the_guide_has_a_verdict_for_a_system_that_takes_250_ms(shop):
     assert done.returncode == 0, done.stdout.splitlines()[-1]
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_repeats_after_a_fault_hide_no_loss(shop):
     shop.shorten_quiet_period()
     shop.write("faults = {'down': Commands('touch down; rm book', 'rm down', 'test ! -e down')}")
@@ -61,7 +61,7 @@ def test_repeats_after_a_fault_hide_no_loss(shop):
     assert affected(result)["missing_charge"] == lost > 20
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_dead_shard_fails_a_drill_and_the_report_counts_its_customers(shop):
     shop.shorten_quiet_period()
     dead = "os.path.exists('down') and payment.terminal % 4 == 1"

@@ -18,7 +18,7 @@ def answer_if(condition, reply):
     return f"usual = pay\ndef pay(s, payment): return {reply} if {condition} else s.usual(payment)"
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("members", "status", "words"),
     [

@@ -35,7 +35,7 @@ def test_no_command_runs_and_nothing_is_paid_without_confirmation(shop, options,
     assert {each.name for each in shop.folder.iterdir()} == {"shop.py", "down.toml"}
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("number", "is_batch"),
     [
@@ -61,7 +61,7 @@ def test_no_fault_and_no_process_outlives_a_signal(shop, number, is_batch):
     until(lambda: not any(map(is_alive, started)))
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_repeated_ctrl_c_does_not_claim_a_repair_that_is_still_running(shop):
     repair = "touch repairing; until test -e go; do sleep 0.1; done; rm down"
     shop.write(f"faults = {{'down': Commands('touch down', {repair!r}, 'test ! -e down')}}")
@@ -86,7 +86,7 @@ def test_repeated_ctrl_c_does_not_claim_a_repair_that_is_still_running(shop):
     assert not (has_left_early and "healed and stopped" in printed)
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize("edited", ["system", "drill"])
 def test_batch_runs_only_what_was_confirmed(shop, edited):
     shop.shorten_quiet_period()
@@ -103,7 +103,7 @@ def test_batch_runs_only_what_was_confirmed(shop, edited):
     assert not (shop.folder / "unconfirmed").exists()
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize(("repair", "runs"), [("rm down", 2), ("true", 1)])
 def test_series_goes_on_after_a_failure_only_if_the_system_is_healthy_again(shop, repair, runs):
     shop.shorten_quiet_period()
@@ -126,7 +126,7 @@ def test_abort_within_the_downtime_limit_only_warns(shop, seconds, warns):
     assert (result.exit_code, "INCONCLUSIVE" in result.output) == (0, warns)
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_drill_that_is_cut_short_within_its_downtime_limit_is_inconclusive(shop):
     shop.shorten_quiet_period()
     shop.write_drill(hold_s=60)

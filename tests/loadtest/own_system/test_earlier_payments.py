@@ -207,13 +207,8 @@ mix.payment = [
 """
 
 
-@pytest.mark.parametrize(
-    "is_broken",
-    [
-        pytest.param(True, marks=pytest.mark.soak(ci=True)),
-        pytest.param(False, marks=pytest.mark.soak),
-    ],
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("is_broken", [True, False])
 def test_rare_refunds_are_enough_for_the_drill_and_the_board(shop, is_broken):
     shop.write(TENANTS % is_broken)
     shop.shorten_quiet_period()

@@ -91,7 +91,7 @@ async def test_call_that_has_its_thread_times_out():
     returns.set()
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 async def test_work_for_another_process_is_passed_on_unchanged():
     with ProcessPoolExecutor(1) as executor:
         assert await Attempt(pool_of(executor, int)).call("pay", PAYMENT) == APPROVED
@@ -107,7 +107,7 @@ QUEUEING = """
 """
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize(("threads", "ruling"), [(2, "inconclusive"), (40, "pass")])
 def test_client_with_too_few_threads_is_named_and_fails_no_limit(shop, threads, ruling):
     shop.write(QUEUEING.format(threads))

@@ -68,7 +68,7 @@ def output(tmp_path):
         yield log
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "healthy", ["test ! -e down", "test ! -e down || exit 7", "test ! -e down || sleep 600"]
 )
@@ -107,7 +107,7 @@ def every_run(healthy):
     return f"echo >>runs; n=$(wc -l <runs); {healthy}"
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize(("inject", "took_effect"), [("touch down", True), ("true", False)])
 def test_check_that_flickers_under_load_confirms_only_a_real_fault(
     shop, output, inject, took_effect
@@ -120,7 +120,7 @@ def test_check_that_flickers_under_load_confirms_only_a_real_fault(
     assert (summary.observed[0].took_effect, summary.failed_steps) == (took_effect, ())
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_system_that_is_healthy_only_now_and_then_has_not_recovered(shop, output):
     healthy = every_run("test ! -e down && { test ! -e repaired || test $((n % 2)) = 0; }")
     harness = Harness(shop, output, recover_s=2, repair="mv down repaired", healthy=healthy)
@@ -140,7 +140,7 @@ def test_active_that_always_succeeds_is_refused_before_the_load(shop, output, mo
         Harness(shop, output, active="true").nemesis.require_ready("down")
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_active_shows_a_repair_that_did_nothing(shop, output):
     harness = Harness(shop, output, 2, healthy="true", repair="true", active="test -e down")
     assert "MAY STILL BE ACTIVE" in harness.run().unplayed
@@ -155,7 +155,7 @@ def test_fault_without_an_effect_keeps_the_drill_from_passing(shop, output, monk
     assert "no effect observed" in summarise_events(harness.log.events).unplayed
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_nothing_is_injected_into_a_system_that_is_not_healthy(shop, output):
     harness = Harness(shop, output, recover_s=2, healthy="./ctk hunter2")
     with pytest.raises(DrillFailed, match=r"`healthy` of down exited with status 127$"):
@@ -164,7 +164,7 @@ def test_nothing_is_injected_into_a_system_that_is_not_healthy(shop, output):
     assert (harness.log.events, shop.is_down) == ([], False)
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize(("rest", "words"), [("exit 4", "status 4"), ("sleep 600", "recover_s")])
 def test_injection_that_fails_or_hangs_is_repaired(shop, output, monkeypatch, rest, words):
     monkeypatch.setattr(shell, "GRACE_S", 0.1)
@@ -184,7 +184,7 @@ def test_failed_repair_is_an_alarm_whose_output_stays_out_of_the_events(shop, ou
     assert "hunter2" not in repr(harness.log.events)
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_system_that_does_not_recover_fails_the_drill(shop, output):
     (failed,) = Harness(shop, output, recover_s=1, repair="true").run().failed_steps
     assert "not healthy 1 s after the repair" in failed
@@ -219,7 +219,7 @@ def test_fault_is_repaired_if_its_own_shell_is_terminated(shop, output):
     assert guardian.repair() == 0
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize("has_died", [True, False])
 def test_hanging_injection_is_ended_by_the_runners_death_or_the_limit(
     shop, output, monkeypatch, has_died
@@ -249,7 +249,7 @@ def test_commands_need_no_timeout_program_and_ignore_no_signal(shop, output, mon
     assert len(set(masks)) == 1
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize("is_repair", [False, True])
 def test_command_that_hangs_and_ignores_sigterm_is_killed_with_its_children(
     shop, output, is_repair

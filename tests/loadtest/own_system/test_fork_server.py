@@ -13,7 +13,7 @@ from loadtest.own_system.books import jobs
 from tests.loadtest.own_system.shop import is_alive
 from tests.waiting import LIMIT_S, until
 
-pytestmark = pytest.mark.soak(ci=True)
+pytestmark = pytest.mark.soak
 
 LEAVES_TRACES = """
 import random

@@ -29,7 +29,7 @@ from tests.loadtest.own_system.simulated import system_file
 from tests.loadtest.verdicts.archives import unpack
 from tests.waiting import LIMIT_S, until
 
-pytestmark = pytest.mark.soak(ci=True)
+pytestmark = pytest.mark.soak
 
 LOOK_UP = """
 charges = System.charges
@@ -71,6 +71,7 @@ def migrate(loaded, shop, monkeypatch):
     return migrate
 
 
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("members", ["", LOOK_UP])
 def test_faithful_migration_passes_and_its_result_can_be_rechecked(migrate, members):
     result = migrate(members=members)

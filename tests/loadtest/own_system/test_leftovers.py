@@ -86,7 +86,7 @@ def __init__(self):
 """
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_drill_warns_of_connections_that_stay_open(shop):
     shop.write(LEAKING)
     shop.shorten_quiet_period()

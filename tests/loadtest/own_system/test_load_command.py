@@ -20,7 +20,7 @@ from tests.loadtest.own_system.shop import is_alive
 from tests.waiting import until
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_load_test_of_a_correct_system_passes_and_says_when_it_was_listed(shop):
     junit = shop.folder / "load.xml"
     done, result = shop.load("--verify", "--junit", junit)
@@ -70,7 +70,7 @@ def test_load_test_in_two_processes_finds_duplicates_and_seals_no_secret(shop):
     assert shop.run("verify", "latest").returncode == 0
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_old_system_is_a_baseline_and_an_unchecked_pass_says_so(shop):
     shop.shorten_quiet_period()
     done, result = shop.load("--duration", 5)
@@ -85,7 +85,7 @@ def test_old_system_is_a_baseline_and_an_unchecked_pass_says_so(shop):
     )
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_ramp_finds_the_capacity_and_leaves_no_outcome_unknown(shop):
     shop.write(
         """
@@ -106,7 +106,7 @@ def test_ramp_finds_the_capacity_and_leaves_no_outcome_unknown(shop):
     assert result["figures"]["unknown_at_end"] == 0
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_declines_within_the_raised_limit_pass_a_load_test(shop):
     shop.write(
         """
@@ -119,14 +119,14 @@ def test_declines_within_the_raised_limit_pass_a_load_test(shop):
     assert [check["text"] for check in result["checks"] if check["ruling"] != "pass"] == []
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_default_terminals_suffice_for_a_system_that_replies_within_its_timeout(shop):
     shop.write("def pay(self, payment): return time.sleep(1.5) or Outcome.APPROVED")
     done = shop.run("load", "--system", shop.path, "--rate=100", "--duration=15")
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_users_code_runs_in_the_load_as_in_the_trial_and_leaves_no_process(shop):
     """`ssh` reads standard input, and would take the generator's commands."""
     shop.write(
@@ -152,7 +152,7 @@ def test_users_code_runs_in_the_load_as_in_the_trial_and_leaves_no_process(shop)
     until(lambda: not any(is_alive(int(pid)) for event, pid in lines if event == "opened"))
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_load_test_fails_a_system_that_declines_a_known_id_and_obeys_its_connections(shop):
     shop.write(
         """

@@ -223,7 +223,7 @@ def test_validate_describes_the_file_without_connecting_or_mixing_up_its_output(
     assert not (shop.folder / "book").exists()
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_code_that_hangs_is_ended_with_what_it_started(shop):
     before = set(psutil.Process().children(recursive=True))
     path = shop.write("os.system('sleep 600')")
@@ -366,7 +366,7 @@ def test_member_that_is_ignored_is_named(shop, members, name):
     assert "hunter2" not in sentence
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_every_form_of_a_result_names_an_ignored_member(shop):
     shop.write("connection = 'dedicated'")
     junit, page = shop.folder / "load.xml", shop.folder / "page.html"
@@ -378,7 +378,7 @@ def test_every_form_of_a_result_names_an_ignored_member(shop):
         assert sentence.partition(",")[0] in text
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("line", "status", "words"),
     [

@@ -4,7 +4,7 @@ import pytest
 
 from tests.loadtest.own_system.wallet import FOLLOW_UPS, Wallet, count_wrong
 
-pytestmark = pytest.mark.soak(ci=True)
+pytestmark = pytest.mark.soak
 
 
 @pytest.fixture

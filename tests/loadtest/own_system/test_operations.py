@@ -86,7 +86,7 @@ def test_rollback_does_not_hide_what_the_cutover_left_behind(shop):
     assert "#usual-causes" in (shop.folder / "page.html").read_text()
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_operation_that_fails_halfway_is_named_and_nothing_follows(shop):
     done, run = rehearse(shop, "touch moved; exit 4", "touch rolled-back")
     assert done.returncode == 1
@@ -105,7 +105,7 @@ def test_cutover_after_which_nobody_can_pay_fails_although_a_rollback_would_end_
     assert (done.returncode, "Not started: rollback" in done.stderr + done.stdout) == (1, True)
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_interrupted_drill_lets_its_operation_finish_and_starts_no_other(shop, number):
     cutover = "touch began; until test -e go; do sleep 0.05; done; touch moved"
@@ -149,7 +149,7 @@ def test_operation_that_keeps_the_system_healthy_is_done(operate, active):
     assert list_states(harness.log.events) == [("down", State.DONE)]
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("commands", "kind", "words", "state"),
     [
@@ -194,7 +194,7 @@ def test_commands_of_earlier_releases_keep_their_order():
     assert Commands("a", "b", "c") == Commands(inject="a", repair="b", healthy="c")
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_drill_fails_if_its_fault_drops_every_earlier_payment(shop):
     shop.shorten_quiet_period()
     shop.write(
@@ -251,7 +251,7 @@ def charges(self, prefix):
     assert ruling == "fail", conclusion
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_rollback_does_not_hide_that_the_cutover_dropped_the_idempotency_keys(shop):
     """The new system charges every repeat again. The cutover alone fails for that."""
     members = """

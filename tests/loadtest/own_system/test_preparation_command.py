@@ -6,7 +6,7 @@ import pytest
 
 from tests.loadtest.own_system.wallet import Wallet, count_wrong, list_claims
 
-pytestmark = pytest.mark.soak(ci=True)
+pytestmark = pytest.mark.soak
 
 
 @pytest.fixture
@@ -56,6 +56,7 @@ def test_prepare_is_called_again_after_it_has_failed(wallet):
     assert (result["ruling"], result["figures"]["refused"]) == ("pass", 0), done.stderr
 
 
+@pytest.mark.soak(ci=True)
 def test_resend_finds_keys_that_have_expired_since_the_run(shop):
     shop.shorten_quiet_period()
     _, result = shop.load("--verify")

@@ -20,13 +20,8 @@ def create_project(shop, *modules):
     shop.path = shutil.move(shop.path, shop.folder / "tests/shop.py")
 
 
-@pytest.mark.parametrize(
-    "variable",
-    [
-        pytest.param("KESSAI_PYTHONPATH", marks=pytest.mark.soak(ci=True)),
-        pytest.param("PYTHONPATH", marks=pytest.mark.soak),
-    ],
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("variable", ["KESSAI_PYTHONPATH", "PYTHONPATH"])
 def test_every_process_imports_from_the_working_directory_and_the_path(shop, variable):
     create_project(shop, "billing/sales.py", "tests/factories.py", "src/ledger.py")
     environment = os.environ | {variable: "src"}

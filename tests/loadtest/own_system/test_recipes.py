@@ -22,7 +22,7 @@ from tests.loadtest.own_system.recipe_server import PAGE_SIZE, TOKEN, Api, servi
 from tests.loadtest.own_system.wallet import count_wrong
 from tests.waiting import LIMIT_S
 
-pytestmark = pytest.mark.soak(ci=True)
+pytestmark = pytest.mark.soak
 
 ADDRESS = "127.0.0.1:8080"
 SYSTEM_FILES = ("api.py", "wallet.py", "baskets.py", "webhook.py", "grpc_bank.py")

@@ -80,7 +80,7 @@ def test_slow_sandbox_gets_a_verdict_at_two_payments_a_second(shop, trait, statu
     assert done.returncode == status, done.stdout + done.stderr
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_own_drill_provokes_situations_across_its_fault_and_names_lost_refunds(shop):
     bank = Bank("retries")
     shop.drill.write_text(
@@ -107,7 +107,7 @@ def test_own_drill_provokes_situations_across_its_fault_and_names_lost_refunds(s
     assert "refunds were lost" in done.stderr.splitlines()[-1]
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_load_test_sends_the_refunds_of_its_mix(shop):
     bank = Bank("lists its own ids")
     (shop.folder / "mix.toml").write_text(f"payment = [{REFUNDS}]")

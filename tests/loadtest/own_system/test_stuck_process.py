@@ -25,7 +25,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_method_that_ignores_its_interruption_ends_the_process(tmp_path):
     command = [sys.executable, "-c", WAITS_FOR_A_LOCK, tmp_path / "db"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)

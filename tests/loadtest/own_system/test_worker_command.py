@@ -98,7 +98,7 @@ def test_worker_ignores_its_folder_and_locust_settings_but_the_system_gets_them(
     assert run.said("worker").count(f"{STATE}/system-logs/") == 1
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_spare_workers_are_turned_away_before_and_during_the_load(shop, run):
     early = {name: run.start_plain_locust(name) for name in ("first", "second")}
     master = run.start_master("--duration=1h", "--processes=1")
@@ -117,7 +117,7 @@ def test_spare_workers_are_turned_away_before_and_during_the_load(shop, run):
     assert not run.result()["unfinished"]
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_member_that_is_stopped_ends_the_run(shop, run):
     master = run.start_master("--duration=1h", "--processes=1")
     member = run.start("worker", *run.printed_command()[:-1], shop.path)
@@ -127,7 +127,7 @@ def test_member_that_is_stopped_ends_the_run(shop, run):
     assert "was lost" in run.result()["unfinished"]
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_worker_still_starts_as_plain_locust(run):
     master = run.start_master("--duration=1")
     assert (run.start_plain_locust("worker").wait(LIMIT_S), master.wait(LIMIT_S)) == (0, 0)
