@@ -10,4 +10,5 @@ _SETTINGS = tomllib.loads((PROJECT / "pyproject.toml").read_text())
     for each in _SETTINGS["tool"]["importlinter"]["contracts"]
     if each.get("id") == "extensions"
 )
-EXTENSIONS = tuple(CONTRACT["protected_modules"])
+COMMANDS = ("deploy.cli", "loadtest.cli")
+EXTENSIONS = tuple(each for each in CONTRACT["protected_modules"] if each not in COMMANDS)

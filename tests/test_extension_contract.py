@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from deploy.state import PROJECT
-from tests.extension_contract import CONTRACT, EXTENSIONS
+from tests.extension_contract import COMMANDS, CONTRACT, EXTENSIONS
 
 PACKAGES = ("proto/kessai_wire", "proto/kessai_client", "node", "coordinator", "deploy", "loadtest")
 
@@ -50,14 +50,27 @@ def test_contract_breaks_if_the_core_imports_an_extension(source_copy, imported)
 
 
 @pytest.mark.soak(ci=True)
+def test_contract_breaks_if_the_core_reaches_an_extension_through_a_command(source_copy):
+    done = lint_with_import(source_copy, "loadtest/drills", "deploy.cli.backup")
+    assert done.returncode == 1, done.stdout + done.stderr
+    assert "loadtest.drills.planted -> deploy.cli.backup" in done.stdout
+
+
+@pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("package", "imported"),
     [
         ("loadtest/drills", "deploy.topology"),
         ("loadtest/cli", "deploy.backup"),
         ("loadtest/review", "deploy.backup"),
+        ("loadtest/review", "deploy.cli.receipt"),
     ],
-    ids=["core imports core", "command imports extension", "extension imports extension"],
+    ids=[
+        "core imports core",
+        "command imports extension",
+        "extension imports extension",
+        "extension imports command",
+    ],
 )
 def test_contract_holds_for_an_ordinary_import(source_copy, package, imported):
     done = lint_with_import(source_copy, package, imported)
@@ -65,4 +78,4 @@ def test_contract_holds_for_an_ordinary_import(source_copy, package, imported):
 
 
 def test_contract_allows_only_the_commands_and_the_extensions_as_importers():
-    assert set(CONTRACT["allowed_importers"]) == {"deploy.cli", "loadtest.cli", *EXTENSIONS}
+    assert set(CONTRACT["allowed_importers"]) == {*COMMANDS, *EXTENSIONS}
