@@ -7,12 +7,13 @@ disappears with its figures. Each public function returns paragraphs of Markdown
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from deploy.bilingual import same
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.estimate import Estimate
+from loadtest.client.services import OFFERED
 from loadtest.drills.faults.machine import SlowDisk
 from loadtest.review import capacity, modelled, scenarios, third_node, words
 from loadtest.review.candidates import systems_without
@@ -171,10 +172,12 @@ def size_servers(findings: Findings, peaks_per_s: Sequence[float]) -> list[str]:
         sentences.append(
             "A leader can use little more than one core, and each size is within that."
         )
+    label = renewal.label(scenarios.CAPACITY.name, renewal.new, renewal.other)
     method = [
-        f"The sizes are extrapolated from the worst run, so that the peak uses {PEAK_SHARE:.0%} "
-        "of them. They are in cores of the test machine's processor.",
-        "The [ranges of the capacities](#without-a-failure) show whether the designs differ.",
+        f"The sizes are extrapolated from the worst run{label}, so that the peak uses "
+        f"{PEAK_SHARE:.0%} of them. They are in cores of the test machine's processor.",
+        "Before you compare two sizes, check how much the [capacity](#without-a-failure) varies "
+        "between runs.",
         "A size covers the settlement server's process alone, with every server running. Add cores "
         "for the operating system, etcd and a coordinator.",
         "[`./kessai capacity`](capacity.md) gives the size on your processor, also after the loss "
@@ -276,7 +279,8 @@ def judge_third_node(findings: Findings) -> list[str]:
     if unclear:
         losses = sum(SCENARIOS[key].loses_site for key in unclear)
         sentence = (
-            f"It makes no clear difference in {len(unclear)} of the {len(benefits)} failures."
+            f"The third node makes no clear difference in {len(unclear)} of the "
+            f"{len(benefits)} failures."
         )
         if losses:
             sentence += f" In {losses} of those, the whole active site is lost."
@@ -320,7 +324,7 @@ def list_untolerated(findings: Findings) -> list[str]:
         if outcome.tolerated:
             continue
         item = f"- **{SCENARIOS[key].title.en}**{renewal.label(key, new)}. "
-        if key == scenarios.SLOW_STANDBY.name and outcome.resumed_safely and outcome.is_still_slow:
+        if key == scenarios.SLOW_STANDBY.name and _is_only_slow(outcome):
             item += _describe_slow_standby(outcome)
         else:
             item += f"The new design {describe_outcome(outcome)}."
@@ -338,6 +342,13 @@ def list_untolerated(findings: Findings) -> list[str]:
     if new.not_measured:
         paragraphs.append(f"Not measured: {quote_titles(new.not_measured)}.")
     return paragraphs
+
+
+def _is_only_slow(outcome: Outcome) -> bool:
+    """Whether the added latency is all that is wrong with an outcome."""
+    is_otherwise_tolerated = replace(outcome, added_latency_ms=None).tolerated
+    is_intact = outcome.ledgers_checked and outcome.services == len(OFFERED)
+    return outcome.is_still_slow and is_otherwise_tolerated and is_intact
 
 
 def _describe_slow_standby(outcome: Outcome) -> str:

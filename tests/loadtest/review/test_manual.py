@@ -14,6 +14,7 @@ from loadtest.review.observations import Capacity
 from loadtest.review.page import write as write_page
 from loadtest.review.scenarios import FAILURES
 from loadtest.review.summary import summarise
+from loadtest.review.words import text
 from tests.loadtest.review.results import FEW_EVENTS, FORCED, IMPACT, OUTAGE, completed, plan_of
 
 pytestmark = pytest.mark.soak(ci=True)
@@ -333,3 +334,34 @@ def test_latency_table_has_only_the_designs_that_the_page_explains():
     assert f"| {OLD} |" in table
     assert f"| {NEW} |" in table
     assert "async" not in table
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        ({"ledgers_checked": False}, text("loss_unknown").en),
+        ({"downtime_ms": 8000}, "stops for 8.00 s"),
+        ({"services": 1}, "keeps 1 of 7 services"),
+    ],
+)
+def test_slow_standby_hides_no_other_effect(change, said):
+    slow = replace(IMPACT, added_latency_ms=321, **change)
+    page = page_of(with_results({(NEW, "standby-slow-disks"): slow}))
+    answer = section(page, "What the new design does not survive")
+    assert said in answer
+    assert "No payment is lost" not in answer
+
+
+def test_sizes_from_an_earlier_release_keep_its_label():
+    runs = [
+        replace(run, version="1.0.0") if "capacity" in run.observations else run
+        for run in completed(PLAN)
+    ]
+    assert "Kessai 1.0.0" in section(page_of(runs), "How large a server must be")
+
+
+def test_sizes_without_an_old_design_promise_no_comparison():
+    plan = plan_of(NEW, repeat=2, quick=False)
+    answer = section(page_of(completed(plan), plan), "How large a server must be")
+    assert "cores in the new design." in answer
+    assert "designs" not in answer
