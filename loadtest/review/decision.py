@@ -196,7 +196,9 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
         review, designs, candidates, assumptions, influence
     )
     advice = for_single or choice
-    subject = _find_subject(review, advice.designs if advice else (), found.combinations)
+    subject = _find_subject(
+        review, advice.designs if advice else (), {old: ()} | found.combinations
+    )
     has = candidates[subject].changes
     purchases = renewal.rank(has if advice and advice.designs else ()) if renewal else {}
     third_node = None

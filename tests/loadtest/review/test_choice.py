@@ -29,7 +29,7 @@ from loadtest.review.decision import decide
 from loadtest.review.observations import SteadyState
 from loadtest.review.plan import Plan
 from loadtest.review.summary import summarise
-from tests.loadtest.review.results import FEW_EVENTS, PRICES, plan_of, stored
+from tests.loadtest.review.results import FEW_EVENTS, PRICES, completed, plan_of, stored
 from tests.loadtest.review.test_command import review as run_review
 
 pytestmark = pytest.mark.soak(ci=True)
@@ -320,3 +320,19 @@ def test_command_overrides_the_stored_settings_that_would_waste_its_runs(
     review, _, decision = decided_for_rpo()
     command = choice_file.format_command(review, decision, tmp_path, plan_of(**settings))
     assert " ".join(shlex.split(command)[5:]) == options
+
+
+def test_present_system_is_the_subject_if_a_missing_price_leaves_it_among_the_chosen():
+    plan = plan_of(OLD, "renewed-3node", attribution=False, repeat=2, quick=False)
+    review = summarise(plan, completed(plan))
+    assumed = replace(
+        RATES,
+        targets=Targets(p99_ms=200),
+        business=Business("JPY", downtime_per_hour=100_000_000),
+        prices=replace(PRICES, server=None),
+    )
+    estimates = modelled.estimates(review, assumed)
+    decision = decide(review, estimates, assumed)
+    assert set(decision.chosen) == {OLD, "renewed-3node"}
+    assert decision.subject == OLD
+    assert "keep the present system" in conclusion(review, estimates, decision)[0].en
