@@ -40,7 +40,7 @@ def test_no_command_runs_and_nothing_is_paid_without_confirmation(shop, options,
     ("number", "is_batch"),
     [
         (signal.SIGINT, False),
-        (signal.SIGTERM, False),
+        pytest.param(signal.SIGTERM, False, marks=pytest.mark.soak(ci=True)),
         (signal.SIGKILL, False),
         (signal.SIGKILL, True),
     ],
