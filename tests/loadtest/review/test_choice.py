@@ -171,7 +171,7 @@ def test_third_node_that_would_pay_is_left_out_if_it_misses_a_target():
 
 def test_rpo_alone_needs_only_the_identical_standby_and_its_witness():
     text = said(*decided_for_rpo_by_price())
-    assert text.startswith("For your targets, buy an identical standby. The sum")
+    assert text.startswith("For your targets, buy an identical standby. ")
     assert "approve is ¥3,000,000 a year. That includes a witness" in text
     arguments = decided_for_rpo()
     assert "a net loss" in said(*arguments)

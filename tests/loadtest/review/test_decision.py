@@ -350,7 +350,9 @@ def test_conclusion_without_targets_counts_the_tolerated_failures():
 @pytest.mark.parametrize(("p99_ms", "is_chosen"), [(50, True), (45, False)])
 def test_target_that_the_runs_straddle_excludes_no_design(p99_ms, is_chosen):
     latencies = (SteadyState(dataclasses.replace(LATENCY, p99_ms=each)) for each in (47, 67))
-    arguments = decided(with_results("steady", *latencies), targets=Targets(p99_ms=p99_ms))
+    # The RPO rules out the present system, which would otherwise be the one to keep.
+    targets = Targets(p99_ms=p99_ms, rpo_s=0, overlapping_failures=False)
+    arguments = decided(with_results("steady", *latencies), targets=targets)
     assert (DESIGN in arguments[2].chosen) == is_chosen
     assert ("p99" in conclusion(*arguments)[-1].en) == is_chosen
 
