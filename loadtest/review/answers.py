@@ -180,7 +180,7 @@ def size_servers(findings: Findings, peaks_per_s: Sequence[float]) -> list[str]:
         "between runs.",
         "A size covers the settlement server's process alone, with every server running. Add cores "
         "for the operating system, etcd and a coordinator.",
-        "[`./kessai capacity`](capacity.md) gives the size on your processor, also after the loss "
+        "[`kessai capacity`](capacity.md) gives the size on your processor, also after the loss "
         "of a node or a site.",
     ]
     return _join(sentences, method)

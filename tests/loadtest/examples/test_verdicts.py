@@ -12,7 +12,7 @@ from tests.loadtest.examples.copies import Copy, Result
 PASSED = Result("pass", lost=0, duplicate=0)
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 def test_http_demo_finds_duplicates_only_without_idempotency(tmp_path):
     copy = Copy("http", tmp_path / "http")
     demo = copy.ctl("demo")

@@ -210,7 +210,7 @@ def apply_to_every_seed(law):
         law(Answer(draw(seed)))
 
 
-@pytest.mark.soak(ci=True)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("law", "plant"), list(zip(rules.LAWS, PLANTED, strict=True)), ids=lambda each: each.__name__
 )
