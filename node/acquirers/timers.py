@@ -39,8 +39,15 @@ class AwakeTimer:
             self._on_expiry()
 
     def cancel(self) -> None:
-        """Stop the timer."""
+        """Stop the timer for good."""
         self._handle.cancel()
+        # The callback may refer to the timer. With such a cycle for every payment, a busy leader
+        # would pause for garbage collection long enough to be replaced.
+        self._on_expiry = _do_nothing
+
+
+def _do_nothing() -> None:
+    """Stand in for the callback of a cancelled timer."""
 
 
 @asynccontextmanager

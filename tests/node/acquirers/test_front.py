@@ -1,6 +1,7 @@
 """Payments through `AcquirerFront`: timeouts, failovers, store-and-forward and isolation."""
 
 import asyncio
+import gc
 from asyncio import sleep
 
 import pytest
@@ -66,6 +67,22 @@ async def test_Q1_payment_is_sent_only_after_its_commit():
     with pytest.raises(NotLeader):
         await node.submit(centre.sale())
     assert centre.cards.summary() == ["SALE"]
+
+
+@in_virtual_time
+async def test_payments_leave_no_cycles_for_the_garbage_collector():
+    """Collecting them made a saturated leader miss its heartbeats."""
+    centre, count = Centre(), 50
+    node = await centre.start_node()
+    approved(await node.submit(centre.sale()))
+    gc.collect()
+    gc.disable()
+    try:
+        for _ in range(count):
+            approved(await node.submit(centre.sale()))
+        assert gc.collect() < count
+    finally:
+        gc.enable()
 
 
 @pytest.mark.parametrize(
