@@ -14,7 +14,7 @@ from loadtest.review import capacity, third_node, words
 from loadtest.review.candidates import list_candidates
 from loadtest.review.completion import with_borrowed
 from loadtest.review.cost_table import round_costs
-from loadtest.review.decision import Decision
+from loadtest.review.decision import Decision, find_purchases
 from loadtest.review.ranges import SensitivityCase
 from loadtest.review.scenarios import UNPLANNED_SINGLE_FAILURES
 from loadtest.review.summary import Review
@@ -73,9 +73,7 @@ def _advise(review: Review, decision: Decision, names: Sequence[str]) -> Bilingu
 
     A design that replaces the present system is offered only if no combination is among them.
     """
-    combinations = {n: set(decision.combinations[n]) for n in names if n in decision.combinations}
-    if decision.old_system in names:
-        combinations[decision.old_system] = set()
+    combinations = find_purchases(names, decision.old_system, decision.combinations)
     if not combinations:
         designs = [_describe(review, decision, name) for name in names]
         return text("choose", reduce(partial(text, "either"), designs))

@@ -196,9 +196,7 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
         review, designs, candidates, assumptions, influence
     )
     advice = for_single or choice
-    subject = _find_subject(
-        review, advice.designs if advice else (), {old: ()} | found.combinations
-    )
+    subject = _find_subject(review, advice.designs if advice else (), old, found.combinations)
     has = candidates[subject].changes
     purchases = renewal.rank(has if advice and advice.designs else ()) if renewal else {}
     third_node = None
@@ -269,12 +267,23 @@ def _choose(
     return recommendation, choice, for_single if for_single.designs else None
 
 
+def find_purchases(
+    names: Sequence[str], old: str, combinations: Mapping[str, tuple[str, ...]]
+) -> dict[str, set[str]]:
+    """Return what to buy for each of these candidates: nothing for the old system.
+
+    A design that replaces the old system is left out, because no purchases lead to it.
+    """
+    reachable = {old: (), **combinations}
+    return {name: set(reachable[name]) for name in names if name in reachable}
+
+
 def _find_subject(
-    review: Review, chosen: Sequence[str], combinations: Mapping[str, tuple[str, ...]]
+    review: Review, chosen: Sequence[str], old: str, combinations: Mapping[str, tuple[str, ...]]
 ) -> str:
     """Return the candidate that the first page is about."""
-    if bought := [name for name in chosen if name in combinations]:
-        return min(bought, key=lambda name: len(combinations[name]))
+    if bought := find_purchases(chosen, old, combinations):
+        return min(bought, key=lambda name: len(bought[name]))
     return chosen[0] if chosen and review.design not in chosen else review.design
 
 
