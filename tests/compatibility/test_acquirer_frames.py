@@ -32,6 +32,7 @@ NEWEST = newest_format()
         ("0.6.0", (9, NEWEST), {}),
         ("0.7.0", (9, NEWEST), {}),
         ("0.8.0", (9, NEWEST), {}),
+        ("0.9.0", (9, NEWEST), {}),
     ],
 )
 def test_frames_are_those_that_the_release_sent(release, log_formats, settings):
