@@ -40,10 +40,23 @@ def test_steady_p50_threshold_fails_if_the_median_is_missing_or_too_high(steady_
     assert compute_verdict(Thresholds(steady_p50_ms=75), measured).ruling is ruling
 
 
+def play_without_detection(name, keep):
+    drill = replace(find(name), overrides=Overrides(timings={"slow_node_ms": 0}))
+    verdict, _ = play_drill(drill, seed=1, keep=keep)
+    return verdict, [row.what for row in verdict.rows if row.good is False]
+
+
 @pytest.mark.soak
-def test_slow_disk_drill_fails_its_p50_threshold_if_the_slow_leader_is_not_replaced(tmp_path):
-    """With slow-node detection off, the slow disk drill fails on median latency, as it should."""
-    drill = replace(find("leader-slow-disk"), overrides=Overrides(timings={"slow_node_ms": 0}))
-    verdict, _ = play_drill(drill, seed=1, keep=tmp_path)
+def test_slow_disk_drill_fails_its_p50_threshold_if_the_slow_site_is_not_replaced(tmp_path):
+    verdict, failed = play_without_detection("site-slow-disks", tmp_path)
     assert verdict.course.fault_p50_ms > 10 * verdict.course.steady_p50_ms
-    assert "p50 during the fault" in [row.what for row in verdict.rows if row.good is False]
+    assert "p50 during the fault" in failed
+
+
+@pytest.mark.soak
+def test_slow_disk_drill_keeps_its_p50_but_fails_if_the_slow_leader_is_not_replaced(tmp_path):
+    """The two followers are a majority, so a payment does not wait for the leader's disk."""
+    verdict, failed = play_without_detection("leader-slow-disk", tmp_path)
+    assert verdict.course.leader_after == verdict.course.leader_before
+    assert verdict.ruling is Ruling.FAIL
+    assert "p50 during the fault" not in failed
