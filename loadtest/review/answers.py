@@ -24,7 +24,7 @@ from loadtest.review.completion import list_donors, with_borrowed
 from loadtest.review.costs import count_items
 from loadtest.review.decision import Decision, decide
 from loadtest.review.scenarios import SCENARIOS, Scenario
-from loadtest.review.summary import Benefit, Outcome, Review, benefit
+from loadtest.review.summary import NOISE_MS, Benefit, Outcome, Review, benefit
 from loadtest.review.words import text
 from loadtest.review.worth import CostBenefit
 from loadtest.review.yearly_cells import format_time
@@ -172,12 +172,15 @@ def size_servers(findings: Findings, peaks_per_s: Sequence[float]) -> list[str]:
         sentences.append(
             "A leader can use little more than one core, and each size is within that."
         )
+    if renewal.other and capacity.do_ranges_overlap(renewal.new, renewal.other):
+        sentences.append(
+            "These sizes do not show that either design needs less, because the ranges of their "
+            "[capacities](#without-a-failure) overlap."
+        )
     label = renewal.label(scenarios.CAPACITY.name, renewal.new, renewal.other)
     method = [
         f"The sizes are extrapolated from the worst run{label}, so that the peak uses "
         f"{PEAK_SHARE:.0%} of them. They are in cores of the test machine's processor.",
-        "Before you compare two sizes, check how much the [capacity](#without-a-failure) varies "
-        "between runs.",
         "A size covers the settlement server's process alone, with every server running. Add cores "
         "for the operating system, etcd and a coordinator.",
         "[`kessai capacity`](capacity.md) gives the size on your processor, also after the loss "
@@ -262,7 +265,10 @@ def judge_third_node(findings: Findings) -> list[str]:
     if pair.topology.copies_min == 1:
         answer.append("Its last server may approve payments on a single disk.")
     if list_donors(review, pair):
-        answer.append("Some of its figures come from the runs of a similar design.")
+        answer.append(
+            "Some of its figures are [borrowed](review-method.md#borrowed-runs) from a design "
+            "whose differences cannot matter in that failure."
+        )
     unclear = [key for key, found in benefits.items() if found in _UNCLEAR]
     worse = [key for key, found in benefits.items() if found is Benefit.WORSE]
     better = [key for key in benefits if key not in (*unclear, *worse)]
@@ -284,6 +290,7 @@ def judge_third_node(findings: Findings) -> list[str]:
         )
         if losses:
             sentence += f" In {losses} of those, the whole active site is lost."
+        sentence += f" Downtimes count as equal if their ranges are within {NOISE_MS:g} ms."
         paragraphs.append(sentence)
     price = [comparison.compare_latency()]
     return paragraphs + _join(list(_value_second_copy(findings, name)), price)

@@ -67,12 +67,18 @@ def _judge_difference(new: System, old: System) -> BilingualText:
     assert old.capacity
     if new.capacity_limits or old.capacity_limits:
         return text("cost_unknown")
-    if new.capacity.least <= old.capacity.greatest and old.capacity.least <= new.capacity.greatest:
+    if do_ranges_overlap(new, old):
         return text("ranges_overlap")
     if _count_runs(new) < 2 or _count_runs(old) < 2:  # one run has no range to overlap
         return text("measured_once")
     change = new.capacity.least / old.capacity.least - 1
     return text("capacity_falls" if change < 0 else "capacity_rises", abs(change))
+
+
+def do_ranges_overlap(one: System, other: System) -> bool:
+    """Whether both systems have a capacity, and the ranges of their runs overlap."""
+    ours, theirs = one.capacity, other.capacity
+    return bool(ours and theirs and ours.least <= theirs.greatest and theirs.least <= ours.greatest)
 
 
 def _count_runs(system: System) -> int:

@@ -325,6 +325,13 @@ def test_servers_are_sized_for_both_designs_and_a_size_beyond_one_core_is_marked
     assert ("needs a faster processor" in answer) is is_too_large
 
 
+@pytest.mark.parametrize(("old_rate", "do_overlap"), [(1200, True), (300, False)])
+def test_sizes_are_not_to_be_compared_if_the_capacities_overlap(old_rate, do_overlap):
+    new, old = Capacity(1200, node_cpu=0.3), Capacity(old_rate, node_cpu=0.3)
+    page = page_of(with_results({(NEW, "capacity"): new, (OLD, "capacity"): old}))
+    assert ("either design needs less" in section(page, "How large a server must be")) is do_overlap
+
+
 def test_no_size_is_given_without_a_capacity():
     assert "has not been measured" in section(page_of([]), "How large a server must be")
 
