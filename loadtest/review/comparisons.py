@@ -108,7 +108,7 @@ def describe_outcome(outcome: Outcome, *, in_full: bool = False) -> str:
     clauses = [first]
     if outcome.lost.greatest:
         noun = "payment" if outcome.lost.greatest == 1 else "payments"
-        clauses.append(f"loses up to {words.most_lost(outcome).en} approved {noun}")
+        clauses.append(f"loses up to {words.most_lost(outcome).en} {noun}")
     elif in_full and outcome.ledgers_checked and outcome.ended_by is not DowntimeEnd.NEVER:
         clauses.append("loses no payment")
     if not words.is_open_ended(outcome) and (in_full or outcome.services < len(OFFERED)):

@@ -60,8 +60,9 @@ def test_old_design_fails_with_the_receipts_that_its_ledger_lacks(checkout):
         assert demo.end() == 1
     (run,) = checkout.root.glob(".kessai/load/2*")
     lines = [json.loads(n) for file in run.glob("history-*") for n in file.read_text().splitlines()]
-    approvals = [n["reply"] for n in lines if n["kind"] == "heard" and n["result"] == "ok"]
-    receipts = {(reply["key"], reply["rrn"]) for reply in approvals if reply.get("rrn")}
+    # The ledger records a decline too, and the terminal has its receipt.
+    heard = [n for n in lines if n["kind"] == "heard" and n["result"] in ("ok", "declined")]
+    receipts = {(n["reply"]["key"], n["reply"]["rrn"]) for n in heard if n["reply"].get("rrn")}
     (ledger,) = run.glob("ledger*b1*")
     rows = ledger.read_text().splitlines()
     lost = {key for key, rrn in receipts if not any(key in row and rrn in row for row in rows)}

@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from tests.deploy.runbooks import await_state
 from tests.live_demo import list_leftovers, live_demo
 from tests.waiting import until
 
@@ -56,6 +57,9 @@ def test_restart_in_flight_does_not_spoil_the_repair(checkout):
 def test_remedy_for_the_demo_does_not_select_the_users_own_cluster(checkout):
     with live_demo(checkout, "./kessai demo --live -t legacy-2node") as demo:
         demo.read_until("leads in")
+        # A standby that has not received its first batch cannot take over, even by force.
+        cluster = checkout.cluster("demo")
+        await_state(cluster, lambda status: status.statuses["b1"] and status.statuses["b1"].settled)
         checkout.shell("./kessai stop --kill active-site -t demo")
         status_command = demo.read_until("PAYMENTS ARE DOWN").partition("kessai ")[2].strip()
         status = checkout.shell(f"./kessai {status_command} || true")

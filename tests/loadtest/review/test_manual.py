@@ -95,7 +95,7 @@ def test_promises_have_the_measured_answer_and_the_price():
     assert "2 switches" in network
     standby = section(page, "A standby without restrictions")
     assert "loses no payment and keeps 7 of 7 services" in standby
-    assert "loses up to 117 approved payments and keeps 1 of 7 services" in standby
+    assert "loses up to 117 payments and keeps 1 of 7 services" in standby
     assert "2 servers" in section(page, "More reliable servers")
 
 
@@ -299,7 +299,7 @@ def test_slow_standby_is_given_its_cost_in_latency_unless_it_did_harm(lost, is_o
     page = page_of(with_results({(NEW, "standby-slow-disks"): slow}))
     answer = section(page, "What the new design does not survive")
     assert ("rises by up to 321 ms until the repair. No payment is lost" in answer) is is_only_slow
-    assert ("loses up to 3 approved payments" in answer) is not is_only_slow
+    assert ("loses up to 3 payments" in answer) is not is_only_slow
 
 
 def test_pause_of_a_pair_is_explained_only_if_it_was_measured():
