@@ -202,7 +202,7 @@ def check(row, record):
         assert all(one.leader or other.leader for one, other in pairwise(record.polls))
     for poll in settled:
         expected = (row.kind, row.about.format(record.target, leader=poll.leader))
-        assert expected in [alarm[:2] for alarm in poll.alarms], poll
+        assert expected in [alarm[:2] for alarm in poll.alarms], str(poll)
         check_causes(row, poll, row.under or expected)
         for kind, about, message in poll.alarms:
             if kind in BLAMING and not set(about.split(", ")) <= set(record.processes):
@@ -222,8 +222,8 @@ def select_polls_of_a_starved_node(row, record, settled):
     As the runbook says, a quota that is too small for a leader may be enough for a follower.
     """
     for poll in settled:
-        assert poll.leader not in ("", record.target), poll
-        assert poll.alarms or (record.target in poll.in_sync and not poll.lost), poll
+        assert poll.leader not in ("", record.target), str(poll)
+        assert poll.alarms or (record.target in poll.in_sync and not poll.lost), str(poll)
     named = [poll for poll in record.polls if (row.kind, record.target, row.runbook) in poll.causes]
     assert named
     return named + [poll for poll in settled if poll.alarms]
@@ -232,7 +232,7 @@ def select_polls_of_a_starved_node(row, record, settled):
 def check_causes(row, poll, expected):
     """The first alarm shown names the fault. Of several faults, any may come first."""
     faults = 1 + len(row.step.get("also", ()))
-    assert (*expected, row.runbook) in poll.causes[:faults], poll
+    assert (*expected, row.runbook) in poll.causes[:faults], str(poll)
 
 
 @pytest.mark.soak
