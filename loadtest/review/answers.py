@@ -172,10 +172,10 @@ def size_servers(findings: Findings, peaks_per_s: Sequence[float]) -> list[str]:
         sentences.append(
             "A leader can use little more than one core, and each size is within that."
         )
-    if renewal.other and capacity.do_ranges_overlap(renewal.new, renewal.other):
+    if renewal.other and capacity.doubt_difference(renewal.new, renewal.other):
         sentences.append(
-            "These sizes do not show that either design needs less, because the ranges of their "
-            "[capacities](#without-a-failure) overlap."
+            "These sizes do not show that either design needs less, because no difference in "
+            "[capacity](#without-a-failure) was shown."
         )
     label = renewal.label(scenarios.CAPACITY.name, renewal.new, renewal.other)
     method = [

@@ -63,22 +63,24 @@ def state_cost(
 
 def _judge_difference(new: System, old: System) -> BilingualText:
     """Return the clause that says what two capacities at the same share show."""
+    if doubt := doubt_difference(new, old):
+        return doubt
     assert new.capacity
     assert old.capacity
-    if new.capacity_limits or old.capacity_limits:
-        return text("cost_unknown")
-    if do_ranges_overlap(new, old):
-        return text("ranges_overlap")
-    if _count_runs(new) < 2 or _count_runs(old) < 2:  # one run has no range to overlap
-        return text("measured_once")
     change = new.capacity.least / old.capacity.least - 1
     return text("capacity_falls" if change < 0 else "capacity_rises", abs(change))
 
 
-def do_ranges_overlap(one: System, other: System) -> bool:
-    """Whether both systems have a capacity, and the ranges of their runs overlap."""
+def doubt_difference(one: System, other: System) -> BilingualText | None:
+    """Return the clause that says why two capacities show no difference, or None if they do."""
     ours, theirs = one.capacity, other.capacity
-    return bool(ours and theirs and ours.least <= theirs.greatest and theirs.least <= ours.greatest)
+    if not ours or not theirs or one.capacity_limits or other.capacity_limits:
+        return text("cost_unknown")
+    if ours.least <= theirs.greatest and theirs.least <= ours.greatest:
+        return text("ranges_overlap")
+    if _count_runs(one) < 2 or _count_runs(other) < 2:  # one run has no range to overlap
+        return text("measured_once")
+    return None
 
 
 def _count_runs(system: System) -> int:

@@ -325,11 +325,20 @@ def test_servers_are_sized_for_both_designs_and_a_size_beyond_one_core_is_marked
     assert ("needs a faster processor" in answer) is is_too_large
 
 
-@pytest.mark.parametrize(("old_rate", "do_overlap"), [(1200, True), (300, False)])
-def test_sizes_are_not_to_be_compared_if_the_capacities_overlap(old_rate, do_overlap):
-    new, old = Capacity(1200, node_cpu=0.3), Capacity(old_rate, node_cpu=0.3)
-    page = page_of(with_results({(NEW, "capacity"): new, (OLD, "capacity"): old}))
-    assert ("either design needs less" in section(page, "How large a server must be")) is do_overlap
+@pytest.mark.parametrize(
+    ("old", "repeat", "is_doubted"),
+    [
+        pytest.param(Capacity(300, node_cpu=0.3), 2, False, id="apart"),
+        pytest.param(Capacity(1200, node_cpu=0.3), 2, True, id="overlapping"),
+        pytest.param(Capacity(300, lower_bound=True, node_cpu=0.3), 2, True, id="lower-bound"),
+        pytest.param(Capacity(300, node_cpu=0.3), 1, True, id="one-run"),
+    ],
+)
+def test_sizes_are_not_to_be_compared_unless_the_capacities_differ(old, repeat, is_doubted):
+    plan = replace(PLAN, repeat=repeat)
+    changes = {(NEW, "capacity"): Capacity(1200, node_cpu=0.3), (OLD, "capacity"): old}
+    page = page_of(with_results(changes, completed(plan)), plan)
+    assert ("either design needs less" in section(page, "How large a server must be")) is is_doubted
 
 
 def test_no_size_is_given_without_a_capacity():
