@@ -87,6 +87,7 @@ def test_tutorial_custom_drill_passes_and_fails_with_a_stricter_downtime_limit(c
 
 
 @pytest.mark.soak
+@pytest.mark.alone  # with --strict, a busy machine fails the limit on latency
 def test_documented_ci_gate_passes_with_its_scenario_and_stops_the_cluster(checkout):
     page = (PROJECT / "docs/load.md").read_text()
     scenario = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
