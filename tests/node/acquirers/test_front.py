@@ -75,12 +75,13 @@ async def test_payments_leave_no_cycles_for_the_garbage_collector():
     centre, count = Centre(), 50
     node = await centre.start_node()
     approved(await node.submit(centre.sale()))
-    gc.collect()
+    while gc.collect():  # earlier tests leave garbage whose finalizers release more
+        pass
     gc.disable()
     try:
         for _ in range(count):
             approved(await node.submit(centre.sale()))
-        assert gc.collect() < count
+        assert gc.collect(generation=0) < count  # only objects made since the last collection
     finally:
         gc.enable()
 
