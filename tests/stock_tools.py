@@ -36,13 +36,13 @@ def grpcurl():
 
 
 def nodejs():
-    """The directory of node and npm: the installed ones (20 or later), or conda-forge's."""
+    """The directory of node and npm: the installed ones (26 or later), or conda-forge's."""
     node = shutil.which("node")
     if node and Path(node).with_name("npm").exists():
         version = subprocess.check_output([node, "--version"], text=True)
-        if int(version.removeprefix("v").partition(".")[0]) >= 20:
+        if int(version.removeprefix("v").partition(".")[0]) >= 26:
             return Path(node).parent
-    return _install_from_conda_forge("nodejs", "npm").parent
+    return _install_from_conda_forge("nodejs=26", "npm").parent
 
 
 def from_conda_forge(package, name):
@@ -51,7 +51,7 @@ def from_conda_forge(package, name):
 
 
 def _install_from_conda_forge(package, name):
-    prefix = TOOLS / package
+    prefix = TOOLS / package.replace("=", "-")
     program = prefix / "bin" / name
     if not program.exists():
         assert shutil.which("micromamba"), f"this test needs {name} or micromamba on PATH"

@@ -2,7 +2,6 @@
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
 
 import grpc from "@grpc/grpc-js";
 import { loadSync } from "@grpc/proto-loader";
@@ -29,7 +28,7 @@ const REFUSALS = new Set([
 ]);
 
 const types = loadSync(["settlement.proto", "status.proto"], {
-  includeDirs: [".", "../.."].map((path) => fileURLToPath(new URL(path, import.meta.url))),
+  includeDirs: [".", "../.."].map((path) => join(import.meta.dirname, path)),
   keepCase: true,
   longs: String, // an int64 may not fit a Number
   enums: String,
