@@ -8,11 +8,6 @@ from __future__ import annotations
 
 import os
 
-# gRPC's newer listener can close a queued connection's file twice, and uses more CPU per request
-# (docs/decisions/0006-front.md). The last mention of an experiment decides.
-os.environ["GRPC_EXPERIMENTS"] = (
-    os.environ.get("GRPC_EXPERIMENTS", "") + ",-event_engine_listener"
-).lstrip(",")
 # uvloop starts a worker with fork(). gRPC would first wait for its threads, of which one may be
 # waiting for the GIL in a TLS handshake, and the node would hang. Workers exec at once anyway.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"

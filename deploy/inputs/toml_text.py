@@ -1,25 +1,27 @@
 """Parses TOML that was typed with an input method or pasted from a document.
 
 Look-alike characters are replaced outside strings and comments, where valid TOML never has them, so
-a valid document keeps its meaning. Line numbers do not change. `tomllib` does the parsing.
+a valid document keeps its meaning. Line numbers do not change. `tomli` does the parsing,
+because `tomllib` reads TOML 1.1 only from Python 3.15, and a file must be valid on every host.
 """
 
 from __future__ import annotations
 
 import re
-import tomllib
 import unicodedata
 from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Any, Final
 
+import tomli
+
 from deploy.inputs.values import InputError, quote, to_ascii
 
 MAX_DEPTH: Final = 16
-"""Limit for nested brackets and for the parts of a dotted key. `tomllib` recurses on the first and
+"""Limit for nested brackets and for the parts of a dotted key. `tomli` recurses on the first and
 takes quadratic time on the second."""
 
-# Closing quotes are optional so that the scan is linear. `tomllib` reports the missing ones.
+# Closing quotes are optional so that the scan is linear. `tomli` reports the missing ones.
 # `(?>(?:...)*)` stands for `(?:...)*+`, which matches wrongly in Debian 12's Python 3.11.2.
 _TOKEN: Final = re.compile(
     r"""
@@ -58,8 +60,8 @@ def parse(text: str) -> dict[str, Any]:
     normal = _normalise(text)
     _check_nesting_depth(normal)
     try:
-        return tomllib.loads(normal, parse_float=_parse_float)
-    except tomllib.TOMLDecodeError as problem:
+        return tomli.loads(normal, parse_float=_parse_float)
+    except tomli.TOMLDecodeError as problem:
         raise InputError(f"is not TOML: {_explain_syntax_error(str(problem), normal)}") from problem
     except ValueError as problem:  # Python's limit on the length of an integer
         raise InputError("is not TOML: a number has too many digits") from problem
@@ -68,11 +70,11 @@ def parse(text: str) -> dict[str, Any]:
 def find_line(text: str, key: str) -> int | None:
     """Return the line of a valid document that defines a dotted key; None if none does.
 
-    `tomllib` keeps no positions, so this searches for the shortest prefix that has the key.
+    `tomli` keeps no positions, so this searches for the shortest prefix that has the key.
     """
     normal = _normalise(text)
     ends = [*_statement_ends(normal), len(normal)]
-    index = bisect_left(ends, True, key=lambda end: _has_key(tomllib.loads(normal[:end]), key))
+    index = bisect_left(ends, True, key=lambda end: _has_key(tomli.loads(normal[:end]), key))
     if index == len(ends):
         return None
     start = ends[index - 1] if index else 0
@@ -138,11 +140,7 @@ def _explain_syntax_error(message: str, text: str) -> str:
     found = re.match(r"line (\d+)", position)
     number = int(found[1]) if found else text.rstrip().count("\n") + 1
     line = text.split("\n")[number - 1].strip()
-    syntax = _syntax(line)
-    if syntax.count("{") > syntax.count("}") and syntax.rstrip().endswith((",", "{")):
-        hint = "an inline table must be on one line, from { to }"
-    else:
-        hint = _syntax_error_hint(reason, line[:200])
+    hint = _syntax_error_hint(reason, line[:200])
     return f"line {number}: {reason[:200]} in {quote(line)}; {hint}"
 
 
@@ -152,9 +150,9 @@ def _syntax_error_hint(reason: str, line: str) -> str:
     for pattern, hint in _HINTS:
         if re.search(pattern, line):
             return hint
-    if _syntax(line).count("{") > _syntax(line).count("}") and "inline table" in reason:
-        return "an inline table must be on one line, from { to }, with commas between its keys"
     if odd := re.search(r"[^\t -~]", _syntax(line)) or re.search("[“”‘’]", line):
         name = f"U+{ord(odd[0]):04X} {unicodedata.name(odd[0], '')}".strip()
         return f'{name} is allowed only between straight quotes, as in key = "text"'
+    if "inline table" in reason:
+        return "separate the keys of an inline table with commas, and end it with }"
     return 'expected a line such as key = "text", key = [1, 2] or [table]'

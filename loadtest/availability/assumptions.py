@@ -316,7 +316,7 @@ def load_assumptions(path: Path | None = None) -> Assumptions:
         if path and not given:
             raise InputError("holds no assumptions; see `kessai availability --template`")
         problems = Problems()
-        valid = {"topology": {}} | defaults
+        valid: dict[str, Any] = {"topology": {}} | defaults
         for name in [name for name in given if name not in KEYS]:
             problems.add(schema.unknown_key("", name, KEYS))
             given.setdefault(closest(name, KEYS) or name, given[name])  # check it as that table

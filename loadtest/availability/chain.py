@@ -44,7 +44,7 @@ class Chain:
         )
         self._drivers: list[str] = drivers.tolist()
         self._group_of = np.array(_group_by_longest_fault(self.states, values))
-        self._groups = int(self._group_of.max()) + 1
+        self._groups = int(np.max(self._group_of)) + 1
         # Each transition's place in the flattened matrix of flows between groups.
         self._cells = self._group_of[self._sources] * self._groups + self._group_of[self._targets]
         self._solutions: dict[bytes, tuple[Vector, Vector]] = {}
@@ -116,7 +116,7 @@ class Chain:
             # The state that was furthest off is much cheaper to test than all of them.
             if _excess_change(visits[slowest], moved[slowest]) <= 0:
                 excess = _excess_change(visits, moved)
-                slowest = int(excess.argmax())
+                slowest = int(np.argmax(excess))
                 if excess[slowest] <= 0:
                     return visits
             visits = 0.3 * visits + 0.7 * moved
@@ -144,10 +144,9 @@ class Chain:
         return np.asarray(visits * (step[0] / totals)[group_of])
 
 
-def _excess_change(before: Vector, after: NDArray[Any]) -> Vector:
+def _excess_change(before: Vector | np.float64, after: NDArray[Any] | np.float64) -> Vector:
     """Return by how much an iteration's changes exceed what counts as converged."""
-    change: Vector = abs(after - before)
-    return change - (1e-10 * before + 1e-24)
+    return np.asarray(abs(after - before) - (1e-10 * before + 1e-24))
 
 
 def _group_by_longest_fault(states: list[State], values: Values) -> list[int]:

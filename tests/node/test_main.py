@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import resource
 import socket
 import subprocess
@@ -165,16 +164,3 @@ async def test_T10_hung_data_directory_does_not_block_the_event_loop(
     telling = asyncio.create_task(node._publish_liveness())
     assert await touched.get()
     telling.cancel()
-
-
-@pytest.mark.soak(ci=True)
-@pytest.mark.parametrize("inherited", [[], ["monitoring_experiment", "event_engine_listener"]])
-def test_node_uses_the_same_grpc_listener_as_the_tests_whatever_it_inherits(
-    inherited: list[str],
-) -> None:
-    """The last mention of an experiment decides."""
-    program = "import node.__main__, os; print(os.environ['GRPC_EXPERIMENTS'], end='')"
-    variables = {"GRPC_EXPERIMENTS": ",".join(inherited)} if inherited else {}
-    printed = subprocess.check_output([sys.executable, "-c", program], env=variables, text=True)
-    assert printed.split(",") == [*inherited, "-event_engine_listener"]
-    assert os.environ["GRPC_EXPERIMENTS"] == "-event_engine_listener"

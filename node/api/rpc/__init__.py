@@ -3,10 +3,6 @@
 `grpc.aio` queues calls where the application cannot see them, and rejecting one costs almost as
 much as serving it, so it cannot shed load (docs/decisions/0006-front.md). This server runs the same
 handlers behind an `AdmissionQueue`. It is the only user of grpcio's low-level binding `cygrpc`.
-
-Nodes use gRPC's older socket code (`GRPC_EXPERIMENTS=-event_engine_listener` in
-`node/__main__.py`), which needs fewer thread switches per call, and never closes a socket twice.
-A test fails when gRPC no longer knows that setting.
 """
 
 from node.api.rpc.server import RpcServer

@@ -17,8 +17,12 @@ from node.api.handshakes import HandOver
 
 _ADDRESS: Final = "external:kessai"
 
-_TESTED_VERSION: Final = "1.85."
-"""A release that changed the handler's methods would crash the process, so none is presumed."""
+_TESTED_VERSION: Final = "1.86."
+"""A release that changed the handler's methods would crash the process, so none is presumed.
+
+Before you raise it, read `tcp_server.h`, and run the tests of a reset during the hand-over under
+strace: gRPC must close that socket exactly once, because a second close could hit another file.
+"""
 
 # void Handle(int listener_fd, int fd, grpc_byte_buffer* pending_read), with `this` in front
 _Handle: Final = ctypes.CFUNCTYPE(

@@ -87,6 +87,12 @@ def test_toml_load_error_names_the_file_and_the_cause(load, old, new, message):
         load(TEXT.replace(old, new))
 
 
+def test_inline_table_may_span_lines_on_every_python(load):
+    text = 'steps = [{\n  for_s = 30,\n  delay_ms = 1500,\n}]\ntitle = "t"\n'
+    assert load(text) == Plan("t", (Step(30, 1500),))
+    assert toml_text.find_line(text, "title") == 5
+
+
 @pytest.mark.soak(ci=True)
 def test_oversized_and_binary_files_are_refused_in_one_short_line(load):
     assert load("#" * files.MAX_BYTES) == Plan()

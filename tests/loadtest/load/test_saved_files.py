@@ -312,7 +312,7 @@ def test_load_command_prints_a_summary_of_the_traffic_file(cli_harness, write, o
     [
         ("time,件数 / 9:00,5", "in.csv", "line 1 has 'time', '件数'"),
         (("a," * 20_000 + " / ") * 50, "in.csv", "line 1: has more than 16,384 columns"),
-        ('title = "t" / method = [{ do = "kill", / target = "leader" }]', "d.toml", "on one line"),
+        ('title = "t" / method = [{ do = "kill" / target = "leader" }]', "d.toml", "with commas"),
         (
             "[[window]] / id = 'w' / start = '2030-01-10 1:00' / end = '2030-01-10 4:00' / "
             "stop = { what = 'PAY', services = [] }",
