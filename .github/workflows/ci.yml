@@ -25,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: ./kessai check
 
   test:
@@ -34,7 +34,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -55,7 +55,7 @@ jobs:
           fetch-depth: 0 # tests run the code of earlier releases
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: "3.15"
       - name: Allow the user namespaces of network drills
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: ./kessai soak --ci
@@ -94,7 +94,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"] # some pins depend on the version
+        python: ["3.11", "3.12", "3.15"] # some pins depend on the version
     steps:
       - uses: actions/checkout@v5
         with:

@@ -25,7 +25,7 @@ case "$*" in
     *base_prefix*) tail -n 1 "$0" ;;
     *"kessai.py locale") echo "$LC_ALL" ;;
     *"kessai.py path") echo "${PYTHONPATH-unset} $KESSAI_PYTHONPATH" ;;
-    *"(3, 15)"*) test ! -e "$FAKE/untested" ;;
+    *"(3, 16)"*) test ! -e "$FAKE/untested" ;;
     -c*) test ! -e "$FAKE/too-old" ;;
     "-m venv "*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python" ;;
     *deploy.packages*)
@@ -316,10 +316,10 @@ def test_environment_of_an_earlier_release_keeps_every_extra(installed):
 
 def test_newer_python_gets_one_warning_and_is_used(checkout):
     (checkout.fake / "untested").touch()
-    (checkout.fake / "version").write_text("3.15.0")
+    (checkout.fake / "version").write_text("3.16.0")
     status, out, err = checkout.run("demo")
     assert (status, out) == (0, "ran: demo\n")
-    assert "Python 3.15.0 is untested" in err
+    assert "Python 3.16.0 is untested" in err
     assert checkout.run("demo")[2] == ""
 
 

@@ -109,13 +109,13 @@ def test_unknown_extra_is_refused_with_the_choices():
         packages.select(["reveiw"])
 
 
-@pytest.mark.parametrize("python", [*PYTHON_VERSIONS, "3.15"])
+@pytest.mark.parametrize("python", [*PYTHON_VERSIONS, "3.16"])
 def test_each_python_has_one_ansible_and_only_an_untested_one_warns(python):
     (pin,) = requirements({"ansible-core"}, python).splitlines()
     assert pin.startswith("ansible-core==2.19.") == (python == "3.11")
     warnings = []
     check_python(python, warnings.append)
-    assert len(warnings) == (python == "3.15")
+    assert len(warnings) == (python == "3.16")
 
 
 @pytest.mark.parametrize("python", ["3.9", "3.10", "2.7", "3.14.1", "315", ""])

@@ -36,7 +36,7 @@ PACKAGES: Final = frozenset(
 BASE_IMAGE: Final = "KESSAI_BASE_IMAGE"
 """Names an image with glibc and a supported `python3`, to use instead of bootstrapping one."""
 
-_BASE_ADVICE: Final = f"set {BASE_IMAGE} to an image with glibc and Python 3.11 to 3.14"
+_BASE_ADVICE: Final = f"set {BASE_IMAGE} to an image with glibc and Python 3.11 to 3.15"
 _OURS: Final = ("node", "coordinator", "kessai_wire")
 
 _mmdebstrap: Final = Tool(

@@ -17,7 +17,7 @@ from deploy.clusters.subprocesses import run_or_raise
 from deploy.download_policy import REFUSAL, is_offline
 from deploy.packages import lock_file_entries
 
-PYTHON_VERSIONS: Final = ("3.11", "3.12", "3.13", "3.14")
+PYTHON_VERSIONS: Final = ("3.11", "3.12", "3.13", "3.14", "3.15")
 _COMPARISONS: Final = {"<": operator.lt, ">=": operator.ge, "==": operator.eq, "!=": operator.ne}
 
 

@@ -40,7 +40,7 @@ def interpreter(version):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("certificates", ["a6be0eb", "current"])
-@pytest.mark.parametrize("version", ["3.11", "3.14"])
+@pytest.mark.parametrize("version", ["3.11", "3.15"])
 def test_tls_cluster_settles_a_payment_on_each_supported_python(tmp_path, version, certificates):
     text = re.sub(r"\[\[hosts\]\]\n(.+\n)+", "", one_site())
     text = text.replace("metrics =", 'replication = "h1:7601"\nmetrics =')
