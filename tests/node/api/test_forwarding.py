@@ -15,7 +15,7 @@ from coordinator.tls.connections import dial
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.api import messages
-from node.api.forwarding import DEADLINE_MARGIN_S, Relay
+from node.api.forwarding import Relay
 from node.api.server import build_server, listen
 from node.api.settlement import SettlementService
 from node.api.shedding import AdmissionQueue
@@ -159,11 +159,12 @@ async def test_C4_relay_reports_an_unresponsive_leader_before_the_callers_deadli
     assert rejected.advice.outcome_unknown
 
 
-async def test_C4_request_is_not_relayed_if_its_deadline_is_too_short() -> None:
+async def test_C4_request_is_not_relayed_if_its_deadline_is_too_short(monkeypatch) -> None:
+    monkeypatch.setattr("node.api.forwarding.DEADLINE_MARGIN_S", 11)  # gRPC rounds deadlines up
     leader, follower = FakeNode(), FakeNode()
     async with pair(leader, follower) as stub:
-        with pytest.raises(grpc.aio.AioRpcError):
-            await stub.Settle(sale(), timeout=DEADLINE_MARGIN_S, metadata=RELAY_REQUESTED)
+        rejected = await refused(stub.Settle(sale(), timeout=10, metadata=RELAY_REQUESTED))
+    assert rejected.reason == "NOT_LEADER"
     assert leader.engine.asked == []
 
 
