@@ -145,6 +145,10 @@ class Timeline:
         heap, ready = self._heap, self.ready
         outer: asyncio.AbstractEventLoop | None = asyncio._get_running_loop()
         running = outer
+        # From Python 3.15, a thread has only one current task, whichever loop it belongs to.
+        caller = asyncio.current_task(outer) if outer else None
+        if caller:
+            asyncio._leave_task(caller.get_loop(), caller)
         try:
             while self.now <= until_ms and not self._halted:
                 if heap and heap[0][0] <= (self.now if ready else until_ms):
@@ -164,6 +168,8 @@ class Timeline:
                 event.run()
         finally:
             asyncio._set_running_loop(outer)
+            if caller:
+                asyncio._enter_task(caller.get_loop(), caller)
         if self._failure is not None:
             raise self._failure
         if not self._halted:

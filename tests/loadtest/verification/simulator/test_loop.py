@@ -171,3 +171,10 @@ def test_executor_job_returns_raises_or_is_cancelled_before_it_starts() -> None:
     assert returning.result() == (3, 1)
     assert isinstance(raising.exception(), ZeroDivisionError)
     assert sim.seen == []
+
+
+async def test_timeline_runs_tasks_inside_a_task_of_a_real_loop() -> None:
+    sim, caller = Harness(), asyncio.current_task()
+    task = sim.loop.create_task(asyncio.sleep(0.001, "done"))
+    sim.timeline.run(10)
+    assert (task.result(), asyncio.current_task()) == ("done", caller)
