@@ -1,13 +1,17 @@
 """Installs a release's code, or today's, in a test's private copy of the project."""
 
+import re
 import shlex
 import shutil
 import subprocess
 import sys
 
+from deploy.local.tools.wheels import pip_install
 from deploy.state import PROJECT
 
 PACKAGES = ("coordinator", "deploy", "loadtest", "node", "proto/kessai_client", "proto/kessai_wire")
+# A node queues connections only with the grpcio of its release, so each release brings its own.
+GRPC_MODULES = ("grpc", "grpc_health", "grpc_reflection", "grpc_status")
 
 
 def install(checkout, source):
@@ -19,6 +23,10 @@ def install(checkout, source):
         target = checkout.root / package.replace("proto/kessai_wire", "kessai_wire")
         shutil.rmtree(target, ignore_errors=True)
         shutil.copytree(source / package, target)
+    for module in GRPC_MODULES:
+        (checkout.root / module).unlink(missing_ok=True)
+        if source != PROJECT:
+            (checkout.root / module).symlink_to(source / "libraries" / module)
     checkout.write_launcher(f"PYTHONPATH={shlex.quote(str(checkout.root / 'proto'))}")
 
 
@@ -32,5 +40,8 @@ def install_release(checkout, commit):
     archive = subprocess.check_output(["git", "archive", commit], cwd=PROJECT)
     subprocess.run(["tar", "x"], input=archive, cwd=release, check=True)
     subprocess.run([sys.executable, "proto/build_hook.py"], cwd=release, check=True)
+    entries = re.split(r"\n(?=[a-z])", (release / "deploy/requirements.lock").read_text())
+    pinned = [entry for entry in entries if re.match(r"grpcio(?!-tools)", entry)]
+    pip_install("\n".join(pinned), release / "libraries", "--only-binary=:all:")
     install(checkout, release)
     return release
