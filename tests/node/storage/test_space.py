@@ -258,6 +258,7 @@ def test_download_replaces_the_own_snapshot_and_is_deleted_once_it_is_overtaken(
     until(lambda: not made.path.exists())
     assert snapshot.list_stale_downloads(tmp_path / "disk", 6) == []
     settle(store, listener, log(1, after=entries[-1]), first_number=7)
+    until(lambda: store._rounds.applied == 7)  # the write may be confirmed before that
     return_space(store)
     until(lambda: not part.exists())
 
