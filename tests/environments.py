@@ -7,6 +7,8 @@ import sys
 import tomllib
 from importlib import metadata
 
+from deploy.local.tools.wheels import PYTHON_VERSIONS
+from tests.stock_tools import install_from_conda_forge
 from tests.test_wheel import LEFT_OUT, PROJECT
 
 MISTYPED = """\
@@ -57,6 +59,18 @@ class Environment:
         output = subprocess.run(mypy, cwd=directory, capture_output=True, text=True).stdout
         print(output)
         return re.findall(r"(\S+): error", output)
+
+
+def interpreter(version):
+    """The running Python if it has this version, or else conda-forge's."""
+    if version == f"3.{sys.version_info.minor}":
+        return sys.executable
+    return install_from_conda_forge(f"python={version}", "python")
+
+
+def oldest_python():
+    """The oldest supported Python. Old releases of libraries have no wheels for a new one."""
+    return interpreter(PYTHON_VERSIONS[0])
 
 
 def newest_python():

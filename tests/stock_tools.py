@@ -42,15 +42,15 @@ def nodejs():
         version = subprocess.check_output([node, "--version"], text=True)
         if int(version.removeprefix("v").partition(".")[0]) >= 26:
             return Path(node).parent
-    return _install_from_conda_forge("nodejs=26", "npm").parent
+    return install_from_conda_forge("nodejs=26", "npm").parent
 
 
 def from_conda_forge(package, name):
     """The path of the program `name`, installed from `package` unless it is on PATH."""
-    return Path(shutil.which(name) or _install_from_conda_forge(package, name))
+    return Path(shutil.which(name) or install_from_conda_forge(package, name))
 
 
-def _install_from_conda_forge(package, name):
+def install_from_conda_forge(package, name):
     prefix = TOOLS / package.replace("=", "-")
     program = prefix / "bin" / name
     if not program.exists():

@@ -26,6 +26,7 @@ from tests.environments import (
     git_url,
     lower_bounds,
     newest_python,
+    oldest_python,
 )
 
 pytestmark = pytest.mark.soak
@@ -75,7 +76,7 @@ def oldest(source):
     sdist = build(source / "proto", "sdist")
     with tarfile.open(sdist) as archive:
         assert not [name for name in archive.getnames() if "_pb2" in name]
-    environment = Environment(source.parent / "oldest")
+    environment = Environment(source.parent / "oldest", oldest_python())
     environment.install(sdist, *lower_bounds(source / "proto"))
     return environment
 
@@ -83,7 +84,7 @@ def oldest(source):
 @pytest.fixture(scope="module")
 def pinned(source):
     """Install the client from its directory, beside an application's pinned dependencies."""
-    environment = Environment(source.parent / "pinned")
+    environment = Environment(source.parent / "pinned", oldest_python())
     environment.install(source / "proto", "grpcio==1.71.0", "protobuf<6")
     return environment
 

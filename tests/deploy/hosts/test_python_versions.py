@@ -2,17 +2,15 @@
 
 import os
 import re
-import shutil
 import subprocess
-import sys
 
 import pytest
 
 from deploy.hosts import package
-from deploy.local.tools.tool import TOOLS
 from deploy.state import PROJECT
 from tests.deploy.hosts.lab import one_site
 from tests.deploy.hosts.old_release import generate_files
+from tests.environments import interpreter
 from tests.ports import free_addresses
 
 SETTLE = """
@@ -24,18 +22,6 @@ with ProcessCluster(find("topology.toml"), Path("cluster"), owned=True) as clust
     cluster.start(wait_s=300)
     pay_until_input_ends(cluster.topology)
 """
-
-
-def interpreter(version):
-    """The running Python if it has this version, or else conda-forge's."""
-    if version == package.OWN_PYTHON:
-        return os.path.realpath(sys.executable)  # outside the virtual environment
-    prefix = TOOLS / f"python-{version}"
-    if not (prefix / "bin/python").exists():
-        assert shutil.which("micromamba"), "this test needs micromamba on PATH"
-        create = ["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge"]
-        subprocess.run([*create, f"python={version}"], check=True, timeout=600)
-    return prefix / "bin/python"
 
 
 @pytest.mark.soak
@@ -51,7 +37,7 @@ def test_tls_cluster_settles_a_payment_on_each_supported_python(tmp_path, versio
     issued = {file: file.read_bytes() for file in tmp_path.glob("certificates/**/*.pem")}
     path = f"{PROJECT}:{PROJECT / 'proto'}:{package.libraries(version, print)}"
     variables = {"PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"}
-    command = [interpreter(version), "-c", SETTLE]
+    command = [os.path.realpath(interpreter(version)), "-c", SETTLE]  # outside any venv
     done = subprocess.run(command, cwd=tmp_path, env=os.environ | variables, input=b"")
     assert done.returncode == 0
     assert {file: file.read_bytes() for file in issued} == issued
