@@ -51,9 +51,9 @@ class InstallError(Exception):
     """Packages could not be installed. The message names the cause."""
 
 
-def lock_file_entries() -> list[tuple[str, str]]:
-    """Return the package name and full text of each entry in requirements.lock."""
-    lock = (PROJECT / "deploy" / "requirements.lock").read_text()
+def lock_file_entries(project: Path = PROJECT) -> list[tuple[str, str]]:
+    """Return the package name and full text of each entry in a checkout's requirements.lock."""
+    lock = (project / "deploy" / "requirements.lock").read_text()
     return [(entry.partition("==")[0], entry) for entry in re.split(r"\n(?=[a-z])", lock)[1:]]
 
 

@@ -7,6 +7,7 @@ import sys
 import tomllib
 from importlib import metadata
 
+from deploy.hosts.package import OWN_PYTHON
 from deploy.local.tools.wheels import PYTHON_VERSIONS
 from tests.stock_tools import install_from_conda_forge
 from tests.test_wheel import LEFT_OUT, PROJECT
@@ -63,7 +64,7 @@ class Environment:
 
 def interpreter(version):
     """The running Python if it has this version, or else conda-forge's."""
-    if version == f"3.{sys.version_info.minor}":
+    if version == OWN_PYTHON:
         return sys.executable
     return install_from_conda_forge(f"python={version}", "python")
 

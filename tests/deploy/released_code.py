@@ -1,12 +1,12 @@
 """Installs a release's code, or today's, in a test's private copy of the project."""
 
-import re
 import shlex
 import shutil
 import subprocess
 import sys
 
 from deploy.local.tools.wheels import pip_install
+from deploy.packages import lock_file_entries
 from deploy.state import PROJECT
 
 PACKAGES = ("coordinator", "deploy", "loadtest", "node", "proto/kessai_client", "proto/kessai_wire")
@@ -40,8 +40,11 @@ def install_release(checkout, commit):
     archive = subprocess.check_output(["git", "archive", commit], cwd=PROJECT)
     subprocess.run(["tar", "x"], input=archive, cwd=release, check=True)
     subprocess.run([sys.executable, "proto/build_hook.py"], cwd=release, check=True)
-    entries = re.split(r"\n(?=[a-z])", (release / "deploy/requirements.lock").read_text())
-    pinned = [entry for entry in entries if re.match(r"grpcio(?!-tools)", entry)]
+    pinned = [
+        entry
+        for name, entry in lock_file_entries(release)
+        if name.startswith("grpcio") and name != "grpcio-tools"
+    ]
     pip_install("\n".join(pinned), release / "libraries", "--only-binary=:all:")
     install(checkout, release)
     return release
