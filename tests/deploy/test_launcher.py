@@ -27,7 +27,9 @@ case "$*" in
     *"kessai.py path") echo "${PYTHONPATH-unset} $KESSAI_PYTHONPATH" ;;
     *"(3, 16)"*) test ! -e "$FAKE/untested" ;;
     -c*) test ! -e "$FAKE/too-old" ;;
-    "-m venv "*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python" ;;
+    "-m venv "*)
+        mkdir -p "$3/bin" && cp "$0" "$3/bin/python"
+        echo "executable = $0" >"$3/pyvenv.cfg" ;;
     *deploy.packages*)
         test ! -e .venv/kessai-packages || exit 0
         echo "pip at work" >&2
@@ -218,6 +220,24 @@ def test_launcher_rebuilds_the_virtualenv_once_when_kessai_python_changes(instal
     assert installed.run()[0] == installed.run()[0] == 0
     assert installed.calls().count("-m venv") == 1
     assert "another build" in (installed.root / ".venv" / "bin" / "python").read_text()
+
+
+def test_first_run_takes_the_newest_python(checkout):
+    checkout.program("python3.15", PYTHON + "# the newest\n")
+    assert checkout.run()[0] == 0
+    assert "the newest" in (checkout.root / ".venv" / "bin" / "python").read_text()
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_update_keeps_the_python_of_the_virtualenv_while_it_exists(installed, is_removed):
+    installed.program("python3.15", PYTHON + "# the newest\n")
+    if is_removed:
+        (installed.fake / "bin" / "python3.11").unlink()
+    (installed.root / "deploy" / "requirements.lock").write_text("one==2 --hash=sha256:0\n")
+    status, _, err = installed.run()
+    assert status == 0
+    assert err.startswith("kessai: creating .venv")
+    assert ("the newest" in (installed.root / ".venv" / "bin" / "python").read_text()) == is_removed
 
 
 def test_launcher_rejects_an_invalid_kessai_python_and_keeps_the_virtualenv(installed):
