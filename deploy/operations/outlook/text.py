@@ -198,8 +198,10 @@ def _describe_obstacle(outlook: Outlook, obstacle: Obstacle) -> BilingualText:
         case Obstacle.NO_STANDBY:
             return BilingualText("there is no standby site", "待機系サイトなし")
         case Obstacle.STANDBY_DOWN:
+            # A running node may be empty, as in a lagging standby before its first batch.
             return BilingualText(
-                f"site {standby} has too few working nodes", f"サイト {standby} の稼働ノードが不足"
+                f"site {standby} has too few working nodes that hold the ledger",
+                f"サイト {standby} で台帳を持つ稼働ノードが不足",
             )
         case Obstacle.STANDBY_NOT_IN_SYNC:
             return BilingualText(f"site {standby} is not in sync", f"サイト {standby} が同期外")
