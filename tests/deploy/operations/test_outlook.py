@@ -316,10 +316,9 @@ def test_cooldown_is_named_once_two_coordinators_lost_the_leader_after_its_last_
 def test_forced_failover_is_not_advised_to_empty_nodes():
     cluster = without(SITE_A, configuration=DEGRADED)
     empty = {name: node and replace(node, last_index=0) for name, node in cluster.statuses.items()}
-    cluster = replace(cluster, statuses=empty)
-    outage = document(cluster)["outage"]
+    outage = document(replace(cluster, statuses=empty))["outage"]
     assert (outage["recovery"], outage["command"]) == ("repair", None)
-    assert "site b has too few working nodes that hold the ledger" in console(cluster)
+    assert "site b has too few working nodes that hold the ledger" in outage["why"]
 
 
 def test_lost_ledger_keeps_its_own_remedy():
