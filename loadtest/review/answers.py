@@ -137,16 +137,22 @@ def _list_changes(findings: Findings) -> Iterator[str]:
         omissions["both"] = assumed
     names = {frozenset(bought): name for name, bought in decision.combinations.items()}
     counts = []
+    left_out: set[str] = set()
+    failures = findings.renewal.new.unplanned
     for phrase, omitted in omissions.items():
         if name := names.get(frozenset(changes).difference(omitted)):
             system = with_borrowed(findings.review, name, decision.candidates[name].topology)
             if system.unplanned:
                 counts.append(f"{system.tolerated} of {len(system.unplanned)} without {phrase}")
+                left_out |= failures.keys() - system.unplanned.keys()
     if counts:
         yield (
             "Of the failures that were measured or can be estimated, the new design tolerates "
             f"{_list(counts)}."
         )
+    if left_out:
+        titles = quote_titles([key for key in failures if key in left_out])
+        yield f"A total below {len(failures)} lacks a run of {titles}."
 
 
 def size_servers(findings: Findings, peaks_per_s: Sequence[float]) -> list[str]:
@@ -181,6 +187,7 @@ def size_servers(findings: Findings, peaks_per_s: Sequence[float]) -> list[str]:
     method = [
         f"The sizes are extrapolated from the worst run{label}, so that the peak uses "
         f"{PEAK_SHARE:.0%} of them. They are in cores of the test machine's processor.",
+        "An idle server uses CPU time too, so a size is not proportional to the rate.",
         "A size covers the settlement server's process alone, with every server running. Add cores "
         "for the operating system, etcd and a coordinator.",
         "[`kessai capacity`](capacity.md) gives the size on your processor, also after the loss "
@@ -277,6 +284,8 @@ def judge_third_node(findings: Findings) -> list[str]:
         if keys:
             paragraphs.append(f"The third node {introduction} in these failures:")
             paragraphs.append("\n".join(comparison.list_downtimes(keys)))
+    if Benefit.NO_SITE_FAILOVER in benefits.values():
+        paragraphs.append("Avoiding a site failover counts as help, even with the same downtime.")
     if scenarios.FOLLOWER.name in better:
         paragraphs.append(
             "A pair pauses for [`eviction_ms`](topology.md#timings) whenever a server stops, also "

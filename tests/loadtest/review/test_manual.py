@@ -122,6 +122,14 @@ def test_third_node_is_credited_only_with_a_measured_gain(slow, said, not_said):
     assert f"{said} in these failures:\n\n- Leader hangs:" in answer
     assert not_said not in answer
     assert "no clear difference in 19 of the 20 failures" in answer
+    assert "Avoiding a site failover" not in answer
+
+
+def test_gain_without_a_shorter_downtime_is_explained():
+    page = page_of(with_results({(PAIR, "leader-hangs"): replace(IMPACT, site_failover=True)}))
+    answer = section(page, "What the third node buys")
+    assert "helps in these failures:\n\n- Leader hangs:" in answer
+    assert "Avoiding a site failover counts as help" in answer
 
 
 def test_capacity_is_given_for_both_designs_and_a_lower_bound_is_marked():
@@ -283,6 +291,7 @@ def test_summary_names_the_four_changes_and_what_depends_on_the_assumed_ones():
         r"\d+ of \d+ without automatic failover,? and \d+ of \d+ without both",
         summary,
     )
+    assert "lacks a run of “Active site is lost during standby maintenance”." in summary
     assert "Add a witness in a third location, unless you have one." in summary
     assert "are assumed software faults" in summary
 
