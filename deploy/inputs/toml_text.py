@@ -41,13 +41,14 @@ _TOKEN: Final = re.compile(
 )
 _QUOTES: Final = {"long": '"""', "double": '"', "single": "'"}
 _FENCE: Final = re.compile(r"^[ \t]*(?:`{3,}|~{3,})[ \w]*$", re.MULTILINE)
+_BACKSLASH_HINT: Final = "put text with backslashes in single quotes"
 _HINTS: Final = (
     (r"= *\d{4}[-/.年]\d\d?[-/.月]", 'put a date in quotes: "2017-05-29" or "2017-05-29 03:00"'),
     (r"= *\d\d?:\d", 'put a time in quotes, such as "03:30"'),
     (r"= *\d[\d.]* *(?:ms|s|m|h)\b", 'put a duration in quotes, such as "30s"'),
     (r"= *\d+,\d", "write a number without commas, such as 1000 or 2.5"),
     (r"= *(?:True|False|TRUE|FALSE)\b", "write true and false in lower case"),
-    (r'= *"[^"]*\\', "put text with backslashes in single quotes"),
+    (r'= *"[^"]*\\', _BACKSLASH_HINT),
 )
 
 
@@ -59,10 +60,11 @@ def parse(text: str) -> dict[str, Any]:
     """Parse a TOML document. Raises `InputError` with the offending line."""
     normal = _normalise(text)
     _check_nesting_depth(normal)
+    _refuse_likely_mistakes(normal)
     try:
         return tomli.loads(normal, parse_float=_parse_float)
     except tomli.TOMLDecodeError as problem:
-        raise InputError(f"is not TOML: {_explain_syntax_error(str(problem), normal)}") from problem
+        raise InputError(f"is not TOML: {_explain_syntax_error(problem)}") from problem
     except ValueError as problem:  # Python's limit on the length of an integer
         raise InputError("is not TOML: a number has too many digits") from problem
 
@@ -135,24 +137,65 @@ def _check_nesting_depth(text: str) -> None:
             raise InputError(f"line {line}: nested deeper than the limit of {MAX_DEPTH} levels")
 
 
-def _explain_syntax_error(message: str, text: str) -> str:
-    reason, _, position = message.rpartition(" (at ")
-    found = re.match(r"line (\d+)", position)
-    number = int(found[1]) if found else text.rstrip().count("\n") + 1
+def _refuse_likely_mistakes(text: str) -> None:
+    r"""Refuse two forms that TOML 1.1 would silently read as something else.
+
+    `2030-01-10 01:00-04:00` would have a UTC offset, and `"CORP\edi"` a control character.
+    """
+    syntax = _syntax(text)
+    if found := re.search(r"\d{4}-\d\d-\d\d \d\d:\d\d-\d\d:\d\d", syntax):
+        line = syntax.count("\n", 0, found.start()) + 1
+        raise InputError(
+            f"line {line}: {quote(found[0])} is a range of times, or a time with a UTC offset; "
+            "write one time, and any offset after its seconds"
+        )
+    for token in _TOKEN.finditer(text):
+        if not token[0].startswith('"'):
+            continue
+        for escape in re.finditer(r"\\.", token[0]):
+            if escape[0] in (r"\e", r"\x"):
+                line = text.count("\n", 0, token.start() + escape.start()) + 1
+                raise InputError(f"line {line}: {escape[0]} is not allowed; {_BACKSLASH_HINT}")
+
+
+def _explain_syntax_error(problem: tomli.TOMLDecodeError) -> str:
+    text = problem.doc
+    is_at_end = problem.pos >= len(text)
+    before = text.rstrip() if is_at_end else text[: problem.pos]
+    number = before.count("\n") + 1
     line = text.split("\n")[number - 1].strip()
-    hint = _syntax_error_hint(reason, line[:200])
-    return f"line {number}: {reason[:200]} in {quote(line)}; {hint}"
+    # Between the lines of an inline table, the fault is a missing comma or brace further up.
+    is_between_lines = is_at_end or not before.rpartition("\n")[2].strip()
+    table_line = _find_open_table(before) if is_between_lines else None
+    hint = _syntax_error_hint(problem.msg, line[:200], table_line)
+    return f"line {number}: {problem.msg[:200]} in {quote(line)}; {hint}"
 
 
-def _syntax_error_hint(reason: str, line: str) -> str:
+def _find_open_table(text: str) -> int | None:
+    """Return the line of the innermost bracket that is open at the end, if that is a brace."""
+    line = 1
+    opened: list[int | None] = []
+    for mark in re.findall(r"[][{}\n]", _syntax(text)):
+        if mark == "\n":
+            line += 1
+        elif mark in "[{":
+            opened.append(line if mark == "{" else None)
+        elif opened:
+            opened.pop()
+    return opened[-1] if opened else None
+
+
+def _syntax_error_hint(reason: str, line: str, table_line: int | None) -> str:
     if reason.startswith(("Cannot", "Duplicate")):
         return "define each key and table only once"
-    for pattern, hint in _HINTS:
-        if re.search(pattern, line):
-            return hint
+    if table_line is None:
+        for pattern, hint in _HINTS:
+            if re.search(pattern, line):
+                return hint
     if odd := re.search(r"[^\t -~]", _syntax(line)) or re.search("[“”‘’]", line):
         name = f"U+{ord(odd[0]):04X} {unicodedata.name(odd[0], '')}".strip()
         return f'{name} is allowed only between straight quotes, as in key = "text"'
-    if "inline table" in reason:
-        return "separate the keys of an inline table with commas, and end it with }"
+    if table_line or "inline table" in reason:
+        table = f"the inline table of line {table_line}" if table_line else "an inline table"
+        return f"separate the keys of {table} with commas, and end it with }}"
     return 'expected a line such as key = "text", key = [1, 2] or [table]'
