@@ -59,8 +59,9 @@ class DottedThousands(float):
 def parse(text: str) -> dict[str, Any]:
     """Parse a TOML document. Raises `InputError` with the offending line."""
     normal = _normalise(text)
-    _check_nesting_depth(normal)
-    _refuse_likely_mistakes(normal)
+    syntax = _syntax(normal)
+    _check_nesting_depth(syntax)
+    _refuse_likely_mistakes(normal, syntax)
     try:
         return tomli.loads(normal, parse_float=_parse_float)
     except tomli.TOMLDecodeError as problem:
@@ -127,9 +128,9 @@ def _syntax(text: str) -> str:
     return _TOKEN.sub(lambda token: token["syntax"] or "\n" * token[0].count("\n"), text)
 
 
-def _check_nesting_depth(text: str) -> None:
+def _check_nesting_depth(syntax: str) -> None:
     line, brackets, dots = 1, 0, 0
-    for mark in re.findall(r"[][{}.,=\n]", _syntax(text)):
+    for mark in re.findall(r"[][{}.,=\n]", syntax):
         line += mark == "\n"
         brackets += (mark in "[{") - (mark in "]}")
         dots = dots + 1 if mark == "." else 0
@@ -137,12 +138,11 @@ def _check_nesting_depth(text: str) -> None:
             raise InputError(f"line {line}: nested deeper than the limit of {MAX_DEPTH} levels")
 
 
-def _refuse_likely_mistakes(text: str) -> None:
+def _refuse_likely_mistakes(text: str, syntax: str) -> None:
     r"""Refuse two forms that TOML 1.1 would silently read as something else.
 
     `2030-01-10 01:00-04:00` would have a UTC offset, and `"CORP\edi"` a control character.
     """
-    syntax = _syntax(text)
     if found := re.search(r"\d{4}-\d\d-\d\d \d\d:\d\d-\d\d:\d\d", syntax):
         line = syntax.count("\n", 0, found.start()) + 1
         raise InputError(
