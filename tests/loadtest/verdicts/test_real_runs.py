@@ -103,6 +103,7 @@ def run_load(checkout, options, frozen=()):
 def assert_right(result, setting, has_outage):
     missed = [each for each in result["measured_checks"] if each["status"] != "met"]
     print("verdict:", result["ruling"], result["reason"], missed)
+    print("latency:", result["latency_breakdown"])  # the evidence does not outlast the test run
     healthy = {"pass"} if setting == "idle" else {"pass", "inconclusive"}
     assert result["ruling"] in ({"fail"} if has_outage else healthy)
 
