@@ -234,7 +234,7 @@ class Metrics(Collector):
             ("kessai_stage_seconds", "Time of a payment in each stage", "stage", STAGES),
             (
                 "kessai_stage_wait_seconds",
-                "The part of commit and apply that a payment waited for a resource",
+                "The part of the commit that a payment waited for a resource",
                 "resource",
                 RESOURCES,
             ),

@@ -128,6 +128,7 @@ class LogTimer:
         self._entries: dict[int, _Entry] = {}
         self._not_durable: deque[_Entry] = deque()
         self._not_committed: deque[_Entry] = deque()
+        self._last_fsync_s = 0.0  # of the entry that last reached this node's disk
 
     def on_proposed(self, index: int) -> None:
         """Start timing an entry that was appended to the log."""
@@ -139,7 +140,9 @@ class LogTimer:
         """Record the time at which log entries reach this node's disk or are committed."""
         waiting = self._not_durable
         while waiting and waiting[0].index <= durable_index:
-            waiting.popleft().durable = self._clock(), self._fsync_seconds()
+            entry = waiting.popleft()
+            entry.durable = self._clock(), self._fsync_seconds()
+            self._last_fsync_s = _fsync_between(entry.proposed, entry.durable)
         waiting = self._not_committed
         while waiting and waiting[0].index <= commit_index:
             waiting.popleft().committed = self._clock(), self._fsync_seconds()
@@ -150,17 +153,22 @@ class LogTimer:
         if entry is None or not commands:
             return
         applied = self._clock(), self._fsync_seconds()
-        proposed = entry.proposed
         committed = entry.committed or applied
-        # The quorum may not need this node's disk, and then the whole wait was for the others.
-        durable = entry.durable if entry.durable and entry.durable <= committed else proposed
-        # While an entry waits only for other nodes, the fsyncs of later entries do not delay it.
-        fsync_s = _fsync_between(proposed, durable)
+        commit_s = committed[0] - entry.proposed[0]
+        if entry.durable and entry.durable <= committed:
+            # While an entry waits only for other nodes, later entries' fsyncs do not delay it.
+            fsync_s = _fsync_between(entry.proposed, entry.durable)
+            replication_s = committed[0] - entry.durable[0]
+        else:
+            # The others were first. Among equal disks that is chance, and no sign of a slow link.
+            # An fsync is counted only when it ends, so the last write stands in for this one.
+            fsync_s = min(commit_s, self._last_fsync_s)
+            replication_s = commit_s - fsync_s
         timing = BatchTiming(
-            commit_s=committed[0] - proposed[0],
+            commit_s=commit_s,
             apply_s=applied[0] - committed[0],
             fsync_s=fsync_s,
-            replication_s=committed[0] - durable[0],
+            replication_s=replication_s,
             completed_at=applied[0],
         )
         self._recorder.record_batch(index, commands, timing)

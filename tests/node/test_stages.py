@@ -63,12 +63,30 @@ def test_stage_timer_blames_a_slow_link_on_replication_despite_later_fsyncs(lead
     assert leader.stages(1, received_ms=0) == expected
 
 
-def test_commit_without_the_leaders_disk_is_attributed_to_replication(leader):
+def test_commit_before_the_leaders_first_write_is_attributed_to_replication(leader):
     leader.at(0, 0).on_proposed(1)
     leader.at(40, 100).advance(0, 1)  # a sync of an earlier entry has ended meanwhile
     leader.at(41, 100).on_applied(1, 1)
     expected = {"queue": 0, "commit": 40, "apply": 1, "fsync": 0, "replication": 40}
     assert leader.stages(1, received_ms=0) == expected
+
+
+@pytest.mark.parametrize(
+    ("disk_ms", "fsync", "replication"), [(100, 99, 0), (2, 2, 97)], ids=["slow-disk", "fast-disk"]
+)
+def test_commit_that_overtakes_the_leaders_write_is_split_by_its_last_fsync(
+    leader, disk_ms, fsync, replication
+):
+    """Equally slow disks finish in any order. A writer that is merely late is not a slow disk."""
+    leader.at(0, 0).on_proposed(1)
+    leader.at(99, 0).advance(0, 1)
+    leader.at(99, 0).on_applied(1, 1)
+    leader.at(100, disk_ms).advance(1, 1)
+    leader.at(200, disk_ms).on_proposed(2)
+    leader.at(299, disk_ms).advance(1, 2)
+    leader.at(300, disk_ms).on_applied(2, 1)
+    expected = {"queue": 0, "commit": 99, "apply": 1, "fsync": fsync, "replication": replication}
+    assert leader.stages(2, received_ms=200) == expected
 
 
 def test_stage_timings_of_a_retry_in_flight_are_scaled_to_its_own_latency(leader):
