@@ -44,7 +44,7 @@ from loadtest.evidence.ledger import (
     Record,
     Total,
 )
-from loadtest.gate.result import HISTORY
+from loadtest.gate.unfinished import HISTORY
 from loadtest.runs.seal import EVENTS, write_json
 
 TAG: Final = "BENCH"

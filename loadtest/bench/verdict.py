@@ -22,16 +22,20 @@ from loadtest.bench.generated_run import DUPLICATED, LOST, NODES, PAUSE_MS, RATE
 from loadtest.checkers import Harm, Verdict, harm_of
 from loadtest.client import history_file
 from loadtest.client.history import History
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.baseline import Workload
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.evaluation import evaluate_folder
+from loadtest.drills.verdict.record import seal_load_test
+from loadtest.drills.verdict.result import RunResult
 from loadtest.evidence import bundle
 from loadtest.evidence.charges import SYSTEM, payment_id
 from loadtest.evidence.events import EventLog
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.scope import RunScope
-from loadtest.gate.baseline import Workload
-from loadtest.gate.result import HISTORY, Criteria, LoadResult, evaluate, seal
+from loadtest.gate.unfinished import HISTORY
 from loadtest.load.plan import NO_NODES, LoadPlan
 from loadtest.load.schedule import Profile
-from loadtest.load.verdict import LoadThresholds
 from loadtest.own_system.books.listing import save_charges
 from loadtest.own_system.books.system import OwnSystem
 from loadtest.reports import load_test
@@ -89,13 +93,15 @@ def measure(
             step = steps[min(len(costs), len(steps) - 1)]
             detail = child.stderr.strip().rpartition("\n")[2]
             raise BenchmarkFailed(f"the {step} exited with status {child.returncode}: {detail}")
-    _check_result(bundle.read_json(folder / VERDICT, LoadResult), requests, verify=verify)
+    _check_result(bundle.read_json(folder / VERDICT, RunResult), requests, verify=verify)
 
 
-def _check_result(result: LoadResult, requests: int, *, verify: bool) -> None:
+def _check_result(result: RunResult, requests: int, *, verify: bool) -> None:
     """Raise `BenchmarkFailed` unless the verdict has every request, and just the planted faults."""
-    if result.figures.approved != requests or result.ruling is not Ruling.FAIL:
-        raise BenchmarkFailed(f"unexpected verdict: {result.ruling}, {result.figures.breakdown}")
+    if result.load_figures.approved != requests or result.ruling is not Ruling.FAIL:
+        raise BenchmarkFailed(
+            f"unexpected verdict: {result.ruling}, {result.load_figures.breakdown}"
+        )
     planted = {Harm.LOST: LOST, Harm.DUPLICATE: DUPLICATED} if verify else {}
     found = {e.checker: e.problems for e in result.findings if e.verdict is not Verdict.PASS}
     for harm, number in planted.items():
@@ -142,13 +148,14 @@ def _judge(folder: Path, requests: int, history: History | None = None) -> None:
     criteria = Criteria(
         Workload(profile.name, RATE, profile.duration_s, TERMINALS, traffic=""),
         profile,
-        LoadThresholds(max_gap_ms=PAUSE_MS / 2),
-        exact_rate=True,
+        Thresholds(longest_gap_ms=PAUSE_MS / 2),
         verify=(folder / EVENTS).exists(),
     )
     manifest = bundle.Manifest("load", "kessai bench verdict", started_at="", seed=1, versions={})
-    result = evaluate(folder, criteria, history=history, save_plots=save_plots)
-    seal(folder, criteria, result, manifest)
+    result = evaluate_folder(
+        folder, criteria, history=history, is_sealing=True, save_plots=save_plots
+    )
+    seal_load_test(folder, criteria, result, manifest)
 
 
 def _run_steps(folder: Path, requests: int, steps: Sequence[str]) -> None:

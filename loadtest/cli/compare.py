@@ -30,7 +30,6 @@ from loadtest.compare.runner import (
 )
 from loadtest.compare.tables import TABLE, lines
 from loadtest.drills.definition.drill import catalogue, find
-from loadtest.drills.series import DrillNotRun
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports import page
 from loadtest.reports.model import Comparison
@@ -135,15 +134,8 @@ def compare(
     for reason in lacking:
         log(f"not run, {reason}")
     real = ClusterDrillRunner(plan, STATE / "runs" / "compare", STATE / "evidence", log)
-    try:
-        fitted = real.rate()
-    except DrillNotRun as problem:
-        raise click.ClickException(str(problem)) from problem
-    if fitted < plan.rate:
-        log(f"Load reduced from {plan.rate:.0f} to {fitted:.0f} requests/s for both systems.")
-    plan = replace(plan, rate=fitted)
     comparison_run = ComparisonRun(plan)
-    comparison_run.run(replace(real, plan=plan), log)
+    comparison_run.run(real, log)
     comparison = comparison_run.comparison()
     if comparison.lines:
         now = datetime.datetime.now(JST)
@@ -207,4 +199,4 @@ def _plan(
     for name in (before, after):
         find_topology(name)
     plan = ComparisonPlan(drills, before, after, seed, repeat, files=files)
-    return plan if rate is None else replace(plan, rate=rate, exact=True)
+    return plan if rate is None else replace(plan, rate=rate)

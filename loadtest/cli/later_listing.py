@@ -22,7 +22,6 @@ from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.ruling import Ruling
-from loadtest.load.verdict import Check, display
 from loadtest.own_system.books.jobs import sharing_start_up
 from loadtest.own_system.books.later_listing import list_later
 from loadtest.own_system.books.system import OwnSystem
@@ -30,6 +29,7 @@ from loadtest.reports.junit import describe_scope, load_junit_xml
 from loadtest.reports.later_listing import describe_listing
 from loadtest.verdicts.checks import check_finding
 from loadtest.verdicts.loss_text import describe_loss
+from loadtest.verdicts.text import Check, display
 
 LISTINGS = STATE / "listings"
 

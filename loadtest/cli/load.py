@@ -12,7 +12,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -58,11 +58,14 @@ from loadtest.cli.real_acquirers import allow_option, refuse_real_acquirers
 from loadtest.cli.system_option import UnlessSystem, system_option
 from loadtest.cli.verdict_status import EXIT_CODES, junit_option
 from loadtest.client.request import JST, date_of
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.baseline import read_baseline
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.result import RunResult, to_load_document
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.baseline import read_baseline
-from loadtest.gate.result import HISTORY, Criteria, LoadResult
 from loadtest.gate.run import run_load_test
+from loadtest.gate.unfinished import HISTORY
 from loadtest.load.generator import (
     WORKER_WAIT_S,
     GeneratorFailed,
@@ -75,13 +78,13 @@ from loadtest.load.plan import NO_NODES, LoadPlan, Progress, Workers, new_tag
 from loadtest.load.replay.row_index import save_index
 from loadtest.load.schedule import Profile
 from loadtest.load.user_environment import wrap_environment
-from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports.junit import describe_scope, load_junit_xml
 from loadtest.reports.latency_text import format_table
 from loadtest.reports.load_plots import save_plots
 from loadtest.reports.load_text import describe_health, list_counts, list_load_details
 from loadtest.reports.request_tables import step_table, type_table
 from loadtest.runs.progress import ProgressReporter
+from loadtest.verdicts.text import Check
 
 _INTERRUPTED: Final = 130
 _WEB_OPTIONS: Final = frozenset(
@@ -118,7 +121,12 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
 @traffic_options
 @connections_option
 @no_hedge_option
-@click.option("--verify", is_flag=True, help="Check for lost payments and duplicate charges.")
+@click.option(
+    "--verify/--no-verify",
+    default=True,
+    show_default=True,
+    help="Check for lost payments and duplicate charges.",
+)
 @threshold_options
 @click.option(
     "--baseline",
@@ -148,7 +156,7 @@ def load(
     no_hedge: bool,
     allow_real_acquirers: bool,
     verify: bool,
-    limits: LoadThresholds,
+    limits: Thresholds,
     baseline: Path | None,
     distribution: WorkerOptions,
     junit: Path | None,
@@ -168,11 +176,11 @@ def load(
         refuse_options(others, "cannot be used with --worker: the master defines the test")
         with _errors_as_exit_2(None):
             _exec_worker(distribution, system)
-    target = choose_target(topology, system, allow_real_acquirers, connections)
+    target = choose_target(topology, system, allow_real_acquirers, connections, limits)
     _refuse_unused_options(sending, web=web, baseline=baseline is not None)
     options = [f"--{name}={path}" for name, path in (("html", html), ("csv", csv)) if path]
     if web and topology:
-        options += [f"--max-p99-ms={limits.max_p99_ms or 0}"]
+        options += [f"--max-p99-ms={limits.p99_ms or 0}"]
         options += ["--no-hedge"] if no_hedge else []
         options += [f"--run-time={math.ceil(sending.duration)}"] if sending.duration else []
         with _errors_as_exit_2(None):
@@ -188,7 +196,6 @@ def load(
             workload,
             traffic.profile,
             limits,
-            exact_rate=sending.exact_rate,
             verify=verify,
             totals=traffic.replay.totals if traffic.replay else None,
             baseline=read_baseline(baseline, workload) if baseline else None,
@@ -218,7 +225,7 @@ def _run(
     options: list[str],
     log: Callable[[str], None],
     metrics: LoadMetrics | None,
-) -> LoadResult:
+) -> RunResult:
     """Announce the test, create its evidence folder, and run it."""
     folder = Path(plan.history).parent
     save_index(plan)
@@ -315,11 +322,11 @@ def _announce(profile: Profile, plan: LoadPlan, log: Callable[[str], None]) -> N
 
 
 def _report(
-    result: LoadResult, traffic: Traffic, plan: LoadPlan, junit: Path | None, *, as_json: bool
+    result: RunResult, traffic: Traffic, plan: LoadPlan, junit: Path | None, *, as_json: bool
 ) -> None:
     """Print a load test's result, and write its JSON and JUnit output."""
     log = load_printer(as_json)
-    figures = result.figures
+    figures = result.load_figures
     history = Path(plan.history)
     log("\n".join(["", *_summarise(result, plan, tr), ""]))
     for line in load_verdict_lines(result, plan.run):
@@ -336,14 +343,14 @@ def _report(
     if as_json:
         paths = {"history": str(history), "evidence": str(history.parent)}
         sent = {"input": traffic.summary, "connections": plan.connection_count}
-        print_json({**asdict(result), **paths, **sent})
+        print_json({**to_load_document(result), **paths, **sent})
 
 
 def _summarise(
-    result: LoadResult, plan: LoadPlan, translate: Callable[[str, str], str]
+    result: RunResult, plan: LoadPlan, translate: Callable[[str, str], str]
 ) -> Iterator[str]:
     """Yield the lines above a load test's checks, with the most useful ones last."""
-    figures = result.figures
+    figures = result.load_figures
     if result.unfinished:  # its last requests were cut off, which is no outage of the cluster
         figures = replace(figures, downtime_ongoing=False)
     yield from (translate(*line) for line in list_counts(figures))

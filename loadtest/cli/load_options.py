@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import shlex
 import socket
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -16,13 +17,15 @@ import msgspec
 from deploy.cli.deprecated import alias_option
 from deploy.cli.map_option import map_rules_option, parse_rules, select_rules
 from deploy.cli.params import INTEGER, Choice, Duration, Integer, Number
-from deploy.inputs import files
+from deploy.inputs import files, schema
 from deploy.inputs.tables.mapping import TableMapping
-from deploy.inputs.values import InputError, quote
+from deploy.inputs.values import InputError, did_you_mean, quote
 from loadtest.cli.params import ChoiceWithRemoved, option_group, refuse_options
 from loadtest.client.services import OFFERED, Service
+from loadtest.drills.definition.keys import check_non_negative
+from loadtest.drills.definition.thresholds import NEED_NO_STEP, Thresholds
+from loadtest.drills.verdict.baseline import DEFAULT_REGRESSION_PERCENT, Workload
 from loadtest.gate import ramp
-from loadtest.gate.baseline import DEFAULT_REGRESSION_PERCENT, Workload
 from loadtest.load.mix import Mix
 from loadtest.load.mix_file import read_mix
 from loadtest.load.plan import ScenarioFile, Workers
@@ -31,10 +34,8 @@ from loadtest.load.replay.compiler import Replay
 from loadtest.load.schedule import CATALOGUE, MAX_RATE, MAX_TERMINALS, Profile
 from loadtest.load.summary import TrafficSummary, report_warnings
 from loadtest.load.timed_file import TimedFile
-from loadtest.load.verdict import LoadThresholds
 from loadtest.verdicts.metrics import SHARED_LIMITS, Metric
 from loadtest.verdicts.type_limits import (
-    TypeLimits,
     parse_type_limits,
 )
 
@@ -132,14 +133,6 @@ class TrafficOptions(FileOptions):
     map_rules: tuple[str, ...] = ()
     scenario: Path | None = None
     scenario_args: str | None = None
-
-    @property
-    def exact_rate(self) -> bool:
-        """Whether `--rate`, `--peak`, a rate table or a replay file sets the request rate.
-
-        The test must then reach that rate.
-        """
-        return bool(self.rate or self.peak or self.rate_table or self.replay)
 
     def read(self, script: Path) -> Traffic:
         """Build a load test's traffic from the options and the mix, rate table or replay file.
@@ -243,7 +236,7 @@ traffic_options: Final = option_group(
         help="; ".join(f"{each.name}: {each.about}" for each in _PROFILES.values()) + ".",
     ),
     click.option(
-        "--rate", type=_RATE, help="Peak requests/s, which must be reached; or a ramp's start."
+        "--rate", type=_RATE, help="Peak requests/s, instead of the profile's; or a ramp's start."
     ),
     click.option("--peak", type=_RATE, help="The top of a ramp or burst that starts at --rate."),
     click.option("--duration", type=Duration(min_open=True), help="Run time, such as 90 or 10m."),
@@ -270,41 +263,66 @@ def _limit_option(metric: Metric) -> Callable[..., Any]:
     definition = metric.definition
     return click.option(
         f"--{definition.limit_name.replace('_', '-')}",
-        definition.load_field or definition.limit_name,
         type=_LIMIT_TYPES[metric.unit],
         help=definition.help,
     )
 
 
-def _parse_limits(texts: Sequence[str]) -> TypeLimits | None:
-    entries = []
+def _parse_limits(texts: Sequence[str]) -> dict[str, Any]:
+    """Return the values of `--limit` as the table `thresholds` of a drill file."""
+    table: dict[str, Any] = {}
+    of_types = []
     for text in texts:
         key, _, value = text.partition("=")
         selector, _, name = key.rpartition(".")
-        if not (selector and value):
+        if not (name and value):
             raise click.BadParameter(
                 f"expected TYPE.NAME=VALUE, such as refund.max_p99_ms=300, not {quote(text)}"
             )
-        entries.append((selector, name, value))
+        if selector:
+            of_types.append((selector, name, value))
+        elif name in table:
+            raise click.BadParameter(f"{name} is given twice; keep one")
+        elif name in NEED_NO_STEP:
+            table[name] = value
+        else:
+            raise click.BadParameter(
+                f"a load test has no limit {quote(name)}{did_you_mean(name, NEED_NO_STEP)}; "
+                f"expected TYPE.NAME=VALUE, or one of {', '.join(sorted(NEED_NO_STEP))}"
+            )
     try:
-        return parse_type_limits(entries) or None
+        return table | {"by_type": parse_type_limits(of_types) or None}
     except InputError as problem:
         raise click.BadParameter(str(problem)) from problem
 
 
+def to_thresholds(limit: Mapping[str, Any], **options: Any) -> Thresholds:
+    """Return the limits of `--limit` and of the other options. Raises a usage error."""
+    given = {name: value for name, value in options.items() if value is not None}
+    if twice := given.keys() & limit.keys():
+        raise click.UsageError(f"{min(twice)} is given twice; keep one")
+    table = {name: value for name, value in {**limit, **given}.items() if value is not None}
+    try:
+        thresholds = schema.convert(table, Thresholds)
+        check_non_negative(thresholds, Thresholds.__struct_fields__)
+    except ValueError as problem:
+        raise click.UsageError(f"--limit: {problem}") from problem
+    return thresholds
+
+
 def shared_limit_options(command: _Command) -> _Command:
-    """Add the limits that load tests share with drills, under their names in `LoadThresholds`."""
+    """Add the options of the limits that a drill file has too, for `to_thresholds`."""
     options = (
         *map(_limit_option, SHARED_LIMITS.values()),
-        alias_option("--max-gap-ms", "max_gap_ms"),
+        alias_option("--max-gap-ms", "max_downtime_ms"),
         click.option(
             "--limit",
-            "by_type",
-            metavar="TYPE.NAME=VALUE",
+            metavar="[TYPE.]NAME=VALUE",
             multiple=True,
             callback=lambda context, parameter, texts: _parse_limits(texts),
             help="A limit on one service or type of request, such as refund.max_p99_ms=300. "
-            "NAME is one of the limits above on latency, errors or declines. Repeat it for more.",
+            "NAME is one of the limits above on latency, errors or declines. Without TYPE, it is "
+            "a drill's threshold that needs no fault, such as failed=0. Repeat it for more.",
         ),
     )
     for option in reversed(options):
@@ -312,9 +330,7 @@ def shared_limit_options(command: _Command) -> _Command:
     return command
 
 
-threshold_options: Final = option_group(
-    "limits",
-    LoadThresholds,
+_THRESHOLD_OPTIONS: Final = (
     shared_limit_options,
     click.option(
         "--max-backlog-ms",
@@ -334,6 +350,21 @@ threshold_options: Final = option_group(
         help="Fail unless every process is up and in sync, before and after the load.",
     ),
 )
+
+
+def threshold_options(command: _Command) -> _Command:
+    """Add the options of every limit, and pass their values as `limits`."""
+
+    @functools.wraps(command)
+    def collect(**values: Any) -> None:
+        names = values.keys() & {"limit", *Thresholds.__struct_fields__}
+        limits = to_thresholds(**{name: values.pop(name) for name in names})
+        command(**values, limits=limits)
+
+    decorated: _Command = collect
+    for option in reversed(_THRESHOLD_OPTIONS):
+        decorated = option(decorated)
+    return decorated
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,14 +34,15 @@ from loadtest.cli.params import refuse_options
 from loadtest.cli.real_acquirers import refuse_real_acquirers
 from loadtest.cli.system_option import NEEDS_CLUSTER
 from loadtest.client.history import History
+from loadtest.drills.definition.thresholds import OF_CLUSTERS, Thresholds
+from loadtest.drills.verdict.criteria import Criteria
 from loadtest.evidence.charges import LISTING, SYSTEM, Listing
 from loadtest.evidence.cluster_events import CLUSTER_EVENTS
 from loadtest.evidence.cluster_health import CLUSTER_HEALTH, ClusterHealth, ClusterState
-from loadtest.evidence.events import EventLog
+from loadtest.evidence.events import EventLog, LeaderObserved
 from loadtest.gate.disk_space import check_disk_space
 from loadtest.gate.health import fetch_events, observe
 from loadtest.gate.ramp import RAMP
-from loadtest.gate.result import Criteria
 from loadtest.gate.run import LoadTarget
 from loadtest.load.plan import LoadPlan
 from loadtest.load.preflight import certificate_problem
@@ -88,14 +89,22 @@ def choose_target(
     system: Path | None,
     allow_real_acquirers: bool,
     connections: int | None,
+    limits: Thresholds,
 ) -> Target:
     """Return the target that the options select, after refusing those that do not apply to it."""
     if system is None:
         assert topology is not None
+        if limits.about_acquirers and not topology.acquirers:
+            raise click.UsageError(
+                f"--limit {limits.about_acquirers[0]}: the cluster has no acquirer"
+            )
         return ClusterTarget(topology, allow_real_acquirers)
     refuse_options(_CLUSTER_OPTIONS, NEEDS_CLUSTER)
     remedy = "a decline counts as a refusal, so use --max-refused-percent"
     refuse_options({"max_declined_percent"}, f"cannot be used with --system: {remedy}")
+    for name in sorted(OF_CLUSTERS):
+        if getattr(limits, name) is not None:
+            raise click.UsageError(f"--limit {name} {NEEDS_CLUSTER}")
     return SystemTarget(system, connections)
 
 
@@ -146,7 +155,11 @@ class ClusterTarget:
         """Record the cluster's health and events, resolve unknown outcomes, and export ledgers."""
         folder = Path(plan.history).parent
         # First, because the export waits for the cluster to recover.
-        write_json(folder / CLUSTER_HEALTH, ClusterHealth(self._before, observe(self._open())))
+        after = observe(self._open())
+        write_json(folder / CLUSTER_HEALTH, ClusterHealth(self._before, after))
+        if criteria.thresholds.new_leader is not None:
+            for state in (self._before, after):
+                EventLog(folder / EVENTS).add(LeaderObserved(state.leader, state.epoch))
         if events := fetch_events(self._open()):
             write_json(folder / CLUSTER_EVENTS, events)
         if criteria.verify:
@@ -196,7 +209,7 @@ class SystemTarget:
         check_disk_space(folder, criteria.profile, 0, log)
         requests = criteria.profile.requests / plan.terminals
         planned = system.plan(log_path(folder), requests, self._connections)
-        limit_s = (criteria.thresholds.max_gap_ms or 0.0) / 1000
+        limit_s = (criteria.thresholds.longest_gap_ms or 0.0) / 1000
         planned = msgspec.structs.replace(planned, allowed_wait_s=limit_s)
         # Terminals that retry rely on idempotency, and a run without faults would never test it.
         if system.file.sends_again:
@@ -226,7 +239,7 @@ class SystemTarget:
         if criteria.verify:
             log = EventLog(folder / EVENTS, reporter.log)
             return save_charges(self._system, plan, log, repeats=True)
-        write_json(folder / LISTING, Listing(problem="add --verify"))
+        write_json(folder / LISTING, Listing(problem="--no-verify was given"))
         return None
 
     def release(self, folder: Path, log: _Log) -> None:

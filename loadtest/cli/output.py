@@ -40,8 +40,7 @@ from loadtest.verdicts.situations import SituationResult
 
 if TYPE_CHECKING:
     from loadtest.drills.runner import DrillResult
-    from loadtest.drills.verdict.result import DrillVerdict
-    from loadtest.gate.result import LoadResult
+    from loadtest.drills.verdict.result import RunResult
 
 _WIDTH = 140
 """Minimum console width; a narrower one truncates table cells."""
@@ -108,9 +107,7 @@ def progress_line(progress: Progress) -> str:
     )
 
 
-def explain(
-    result: DrillVerdict | LoadResult, translate: Callable[[str, str], str] = lambda en, ja: en
-) -> str:
+def explain(result: RunResult, translate: Callable[[str, str], str] = lambda en, ja: en) -> str:
     """Return where a run's time went, on request or if it did not pass, and its use of CPU."""
     parts = []
     breakdown = result.latency_breakdown
@@ -126,12 +123,12 @@ def explain(
     return "\n\n".join(parts)
 
 
-def load_verdict_lines(result: LoadResult, run: str = "latest", next_step: str = "") -> list[str]:
+def load_verdict_lines(result: RunResult, run: str = "latest", next_step: str = "") -> list[str]:
     """Format a load test's checks with the failed ones last, the next step, outages and verdict.
 
     An inconclusive verdict's reason has the checks without a result, so they appear only there.
     """
-    if result.interrupted and not result.checks:
+    if result.interrupted and not result.measured_checks:
         return [_describe_next_step(run), tr(*word("load_interrupted"))]
     checks = [
         each
@@ -266,7 +263,7 @@ def _print_situations(console: Console, results: Sequence[SituationResult]) -> N
         console.print()
 
 
-def _print_main_figures(console: Console, verdict: DrillVerdict) -> None:
+def _print_main_figures(console: Console, verdict: RunResult) -> None:
     """Print the figures behind a conclusion, any that missed its threshold, and a busy machine."""
     rows = list_drill_rows(verdict.rows, verdict.findings, verdict.losses)
     rows = [row for row in rows if row.is_main]
@@ -279,7 +276,7 @@ def _print_main_figures(console: Console, verdict: DrillVerdict) -> None:
         console.print(Text(f"  {tr(usage.en, usage.ja)}", "yellow"), soft_wrap=True)
 
 
-def _print_all_figures(console: Console, verdict: DrillVerdict) -> None:
+def _print_all_figures(console: Console, verdict: RunResult) -> None:
     """Print every figure with its threshold, and the latency around each fault."""
     table = Table(show_edge=False, pad_edge=False)
     table.add_column(tr("metric", "項目"), no_wrap=True)

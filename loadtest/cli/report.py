@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Final
 
 import click
-import msgspec
 from rich.console import Console
 from rich.text import Text
 
@@ -29,10 +28,8 @@ from loadtest.drills.verdict.verify import verify as verify_evidence
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.charges import SYSTEM
-from loadtest.evidence.ruling import Ruling
-from loadtest.gate.result import is_load_test, recheck
 from loadtest.gate.run import finish
-from loadtest.gate.unfinished import is_abandoned, is_unsealed, lacks_only_verdict
+from loadtest.gate.unfinished import is_abandoned, is_load_test, is_unsealed, lacks_only_verdict
 from loadtest.own_system.books import later_listing
 from loadtest.reports import load_test, page
 from loadtest.reports.build import build
@@ -43,16 +40,12 @@ from loadtest.reports.load_plots import save_plots
 from loadtest.reports.model import DrillReport, ListingRow
 from loadtest.reports.rehearsal import ROLLBACK, summarise_rehearsal
 from loadtest.reports.words import filled
-from loadtest.runs.seal import EVENTS, VERDICT, VerificationResult, check_seal
+from loadtest.runs.seal import VerificationResult, check_seal
 
 _SHOWN: Final = 20
 _say: Final = partial(click.echo, err=True)
 _LATEST: Final = "latest"
 _UNSEALED: Final = "still running, or ended without a verdict"
-
-
-class _Verdict(msgspec.Struct):
-    ruling: Ruling
 
 
 @click.command(cls=JunitCommand)
@@ -74,8 +67,7 @@ def verify(
 ) -> None:
     """Recheck a drill or load test: checkers, metrics and file hashes.
 
-    EVIDENCE is a path, a name in the state directory's `evidence`, or `latest` (drill or
-    `load --verify`).
+    EVIDENCE is a path, a name in the state directory's `evidence`, or `latest`.
 
     Exit status 0: confirmed; 1: the verdict differs, or a file was changed, removed or added;
     2: the evidence cannot be read. With --system, 0: pass; 1: fail; 2: no verdict.
@@ -85,7 +77,7 @@ def verify(
     if (junit or resend) and not system:
         raise click.UsageError(f"{'--junit' if junit else '--resend'} needs --system")
     try:
-        path = _folder(folder, needs_ledgers=not system, needs_system=bool(system))
+        path = _folder(folder, needs_verdict=not system, needs_system=bool(system))
         if lacks_only_verdict(path) and not system:
             sys.exit(_finish_load_test(path, as_json=as_json))
         if system:
@@ -93,7 +85,7 @@ def verify(
         if later_listing.is_later_listing(path):
             verified = later_listing.recheck(path)
         else:
-            verified = recheck(path, _say) if is_load_test(path) else verify_evidence(path)
+            verified = _verify_run(path)
     except EvidenceError as problem:
         raise CannotRunError(f"cannot be read: {problem}") from problem
     if as_json:
@@ -101,6 +93,12 @@ def verify(
     else:
         _show(plain_console(), verified)
     sys.exit(0 if verified.holds else 1)
+
+
+def _verify_run(folder: Path) -> VerificationResult:
+    if is_unsealed(folder):
+        raise EvidenceError(f"{folder}: this load test is unfinished; `kessai report` shows it")
+    return verify_evidence(folder, _say)
 
 
 def _finish_load_test(folder: Path, *, as_json: bool) -> int:
@@ -198,14 +196,14 @@ def _announce(out: Path, content: str, as_json: bool) -> None:
 
 
 def _folder(
-    name: str, *, needs_ledgers: bool = False, needs_drill: bool = False, needs_system: bool = False
+    name: str, *, needs_verdict: bool = False, needs_drill: bool = False, needs_system: bool = False
 ) -> Path:
     """Return the evidence folder for an argument: a path, a run's name, or `latest`."""
     if Path(name).exists():
         return Path(name)
     if name == _LATEST:
         return _latest(
-            partial(_reason_to_skip, needs_ledgers=needs_ledgers, needs_drill=needs_drill)
+            partial(_reason_to_skip, needs_verdict=needs_verdict, needs_drill=needs_drill)
             if not needs_system
             else _reason_not_to_list
         )
@@ -241,22 +239,16 @@ def _reason_not_to_list(folder: Path) -> str:
     return "" if (folder / SYSTEM).exists() else "a run on a Kessai cluster"
 
 
-def _reason_to_skip(folder: Path, *, needs_ledgers: bool, needs_drill: bool) -> str:
+def _reason_to_skip(folder: Path, *, needs_verdict: bool, needs_drill: bool) -> str:
     """Return why the `latest` argument cannot select this run, or an empty string."""
-    is_usable = lacks_only_verdict if needs_ledgers else is_abandoned
+    is_usable = lacks_only_verdict if needs_verdict else is_abandoned
     if not needs_drill and is_usable(folder):
         return ""
     if not (folder / bundle.MANIFEST).exists():
         return _UNSEALED
     if folder.parent.name == "load" and needs_drill:
         return "a load test, which needs its own report"
-    if folder.parent.name != "load" or not needs_ledgers or (folder / EVENTS).exists():
-        return ""
-    try:
-        ruling = bundle.read_json(folder / VERDICT, _Verdict).ruling.upper()
-    except EvidenceError:
-        ruling = "unreadable"
-    return f"a load test without --verify, verdict {ruling}"
+    return ""
 
 
 def _show(console: Console, verified: VerificationResult) -> None:
@@ -277,11 +269,12 @@ def _show(console: Console, verified: VerificationResult) -> None:
         if verified.holds
         else (tr("NOT CONFIRMED", "不一致"), "bold red")
     )
+    now = f"is {verified.now or 'none'} now" if verified.is_recomputed else "was not recomputed"
     console.print(
         Text.assemble("\n", word),
         f" {Path(verified.folder).resolve().name}: "
-        f"the verdict was {verified.sealed or 'not readable'}, "
-        f"and is {verified.now or 'none'} now; {len(verified.altered)} of {verified.files} files "
+        f"the verdict was {verified.sealed or 'not readable'}, and {now}; "
+        f"{len(verified.altered)} of {verified.files} files "
         f"changed, missing or added since the run (manifest {verified.seal[:16]})",
         soft_wrap=True,
     )

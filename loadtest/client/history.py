@@ -171,6 +171,9 @@ class History(_Keeping):
     generator: tuple[GeneratorSample, ...] = ()
     machine: Sequence[MachineSample] = ()
 
+    allows: Callable[[Intent, ResultRecord], bool] | None = field(default=None, compare=False)
+    """Says which further refusals and declines the run asked for, so that they are no errors."""
+
     scratch = IN_MEMORY
     """The working storage for anything that grows with the number of calls."""
 

@@ -13,6 +13,9 @@ from loadtest.client.request import Call, Request, Type
 DECLINE_ENDINGS: Final = ("DECLINE05", "NOFUNDS51", "EXPIRED54", "LIMIT61")
 """Documented endings of card tokens that the centre declines, with the response code at the end."""
 
+DECLINE_MEMO: Final = "meant to be declined"
+"""The memo of a request that has no test card, but whose sender expects a decline."""
+
 
 @dataclass(frozen=True, slots=True)
 class Facts:

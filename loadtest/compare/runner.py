@@ -13,13 +13,11 @@ from msgspec.structs import replace
 from deploy.local.open import Kind
 from deploy.topology import find as find_topology
 from loadtest.drills.cluster_runner import run_drill
-from loadtest.drills.definition.drill import Drill, DrillError, unsupported_steps
+from loadtest.drills.definition.drill import LIGHT_RATE, Drill, DrillError, unsupported_steps
 from loadtest.drills.runner import RunOptions
-from loadtest.drills.series import DrillNotRun, attempt, run_series
-from loadtest.drills.steps.load import Steady
+from loadtest.drills.series import DrillNotRun, run_series
 from loadtest.drills.steps.repair import Operators
 from loadtest.drills.verdict import record
-from loadtest.drills.verdict.result import RunSummary
 from loadtest.evidence import bundle
 from loadtest.reports import compare
 from loadtest.reports.build import build
@@ -38,20 +36,12 @@ QUICK: Final = (
 )
 """The drills of a quick comparison: one of each kind of loss."""
 
-_TRIAL: Final = Drill(
-    title="Capacity measurement",
-    title_ja="処理能力の確認",
-    steps=(Steady(1.0),),
-    name="capacity",
-)
-
 
 @dataclass(frozen=True, slots=True)
 class ComparisonPlan:
     """The drills, topologies, seed and rate (requests/s) of a comparison.
 
-    `files`: the paths of drills outside the catalogue, by name. `exact`: the user chose the rate,
-    so it is never reduced.
+    `files`: the paths of drills outside the catalogue, by name.
     """
 
     drills: tuple[Drill, ...]
@@ -59,9 +49,8 @@ class ComparisonPlan:
     after: str
     seed: int = 1
     repeat: int = 1
-    rate: float = 150.0
+    rate: float = LIGHT_RATE
     files: Mapping[str, str] = field(default_factory=dict)
-    exact: bool = False
 
     def runs(self) -> list[tuple[Drill, int]]:
         """Return each drill to run with its seed, alternating between old and new topology."""
@@ -144,36 +133,12 @@ class ClusterDrillRunner:
 
     def __call__(self, drill: Drill, seed: int) -> DrillReport:
         """Run one drill and build its report."""
-        folder = self._run(drill, seed, fitted=True)
+        folder = self._run(drill, seed)
         return build(record.read(folder), bundle.altered(folder))
 
-    def rate(self) -> float:
-        """Measure the rate that this machine sustains on both systems. Raises `DrillNotRun`."""
-        if self.plan.exact:
-            return self.plan.rate
-        rates = []
-        for system in (self.plan.before, self.plan.after):
-            self.log(f"Calibrating the load on a temporary {system} cluster (about 30 s)")
-            course = attempt(self._calibrate, system)
-            if isinstance(course, DrillNotRun):
-                raise course
-            if course.fit is None:
-                raise DrillNotRun(f"{system}: {course.unplayed}")
-            rates.append(course.fit.played)
-            if course.fit.played < self.plan.rate:
-                self.log(f"{system} served {course.fit.served:.0f} requests/s on this machine")
-        return min(self.plan.rate, float(round(min(rates))))
-
-    def _calibrate(self, system: str) -> RunSummary:
-        """Run a short trial on one topology to find the load that this machine sustains."""
-        folder = self._run(self.plan.on(system, _TRIAL), self.plan.seed, fitted=False)
-        return record.read_verdict(folder).course
-
-    def _run(self, drill: Drill, seed: int, *, fitted: bool) -> Path:
+    def _run(self, drill: Drill, seed: int) -> Path:
         """Run one drill and return its evidence directory."""
-        wanted = RunOptions(
-            seed, self.evidence, self.plan.command([drill.name], seed, 1), fitted, self.plan.exact
-        )
+        wanted = RunOptions(seed, self.evidence, self.plan.command([drill.name], seed, 1))
         topology = drill.changed(find_topology(drill.topology))
         return run_drill(drill, topology, self.root, wanted, ProgressReporter(self.log)).folder
 

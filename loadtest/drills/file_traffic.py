@@ -1,6 +1,6 @@
 """Sends a replay or rate table during a drill (docs/traffic.md).
 
-The file has its own generator. The drill's load continues at its minimum rate, so that outages and
+The file has its own generator. The drill's load continues at a low rate, so that outages and
 steady states are detected in the file's quiet periods too.
 """
 
@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -28,8 +29,10 @@ from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress, new_tag
 from loadtest.load.replay.row_index import save_index
 from loadtest.load.timed_file import TimedFile
-from loadtest.load.verdict import MIN_RATE_SHARE
 from loadtest.runs.watch import POLL_INTERVAL_S, DrillFailed, StepCheckFailed
+from loadtest.verdicts.capacity import MIN_RATE_SHARE
+
+_OWN_RATE: Final = 20.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +60,7 @@ class FileTraffic:
                     f"{drill.name}: the step `{kind}` controls the load, so the "
                     "drill cannot follow a file's times; use --mix"
                 )
-        load = replace(drill.load, rate=min(drill.load.rate, drill.load.min_rate))
+        load = replace(drill.load, rate=min(drill.load.rate, _OWN_RATE))
         return replace(drill, load=load, longest_s=drill.longest_s + self.file.profile.duration_s)
 
 

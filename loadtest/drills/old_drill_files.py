@@ -6,6 +6,7 @@ import re
 from typing import Any, Final
 
 _RENAMED_KEYS: Final = {"limits": "thresholds", "ground": "on"}
+_FIRST_DEFAULT_RATE: Final = 300
 _SWITCH: Final = re.compile(r"(standby-)?(switch-\d+|all-switches)|switch:.+")
 _EARLIER_ALARM_TEXTS: Final = {
     "etcd is unreachable": "etcd does not answer",
@@ -54,7 +55,7 @@ def migrate(drill: dict[str, Any]) -> dict[str, Any]:
     if not is_old or not isinstance(drill.get("steps"), list):
         return drill
     migrated = {_RENAMED_KEYS.get(key, key): value for key, value in drill.items()}
-    migrated.setdefault("load", {})  # network faults did not lower the default rate
+    migrated.setdefault("load", {"rate": _FIRST_DEFAULT_RATE})
     migrated["steps"] = [_migrate_step(step) for step in drill["steps"]]
     return migrated
 

@@ -31,7 +31,7 @@ from loadtest.drills.steps.base import LoadContext, Step, describe_step
 from loadtest.drills.steps.load import Hold, Steady
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.evaluation import evaluate_folder
-from loadtest.drills.verdict.result import DrillVerdict
+from loadtest.drills.verdict.result import RunResult
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.events import (
     ENDED,
@@ -41,7 +41,6 @@ from loadtest.evidence.events import (
     RateChanged,
     Stopped,
 )
-from loadtest.evidence.usage import Limit
 from loadtest.load.generator import Generator
 from loadtest.load.plan import NO_NODES, LoadPlan, Progress
 from loadtest.runs.folders import create_evidence_folder
@@ -50,7 +49,6 @@ from loadtest.runs.progress import CurrentStep, ProgressReporter
 from loadtest.runs.seal import EVENTS
 from loadtest.runs.watch import (
     DrillFailed,
-    MachineTooSlow,
     StepCheckFailed,
     StepCheckTimedOut,
     WaitTimeout,
@@ -97,7 +95,7 @@ def run_steps(
     on_step: Callable[[CurrentStep], None],
     guard: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> None:
-    """Choose a sustainable rate, run a drill's steps under one timeout, and heal all faults.
+    """Reach the rate, run a drill's steps under one timeout, and heal all faults.
 
     Results go to the event log, and `on_step` is called before each step. A step that fails or
     cannot run ends the drill early. Raises `GeneratorFailed` if the load generator exits. `guard`
@@ -122,7 +120,7 @@ def _run_steps(
     """Run the steps in order, and log a failure as a failed check or an early stop."""
     try:
         with time_limit(within_s), guard():
-            context.load.fit()
+            context.load.reach_rate()
             context = context.observe()
             for number, step in enumerate(steps, start=1):
                 context.load.generator.check()
@@ -133,6 +131,8 @@ def _run_steps(
                     context.run(step)
                 else:
                     context.nemesis.inject(step)
+                    context.load.mark_fault()
+            context.load.outlast_outage()
     except StepCheckFailed as broken:
         context.log.add(CheckFailed(str(broken), timed_out=isinstance(broken, StepCheckTimedOut)))
     except WaitTimeout as timeout:
@@ -140,8 +140,6 @@ def _run_steps(
         disturbed = any(isinstance(each, Injected | RateChanged) for each in context.log.events)
         why = str(timeout)
         context.log.add(CheckFailed(why, timed_out=True) if disturbed else Stopped(why))
-    except MachineTooSlow as problem:
-        context.log.add(Stopped(str(problem), Limit.MACHINE))
     except (NoTarget, DrillFailed, ClusterError) as problem:
         context.log.add(Stopped(str(problem)))
 
@@ -162,7 +160,7 @@ _TO_HEAL_S: Final = 120.0  # the load continues while a timed-out drill is heale
 class DrillResult:
     """A finished drill's verdict and evidence directory."""
 
-    verdict: DrillVerdict
+    verdict: RunResult
     folder: Path
 
 
@@ -170,16 +168,12 @@ class DrillResult:
 class RunOptions:
     """Options for one drill run: seed, evidence location and the command that reproduces it.
 
-    `fitted`: the rate is known to suit this machine, so capacity is not measured first. `exact`:
-    the user chose the rate, so the drill is inconclusive if it is not reached. `traffic` is sent
-    in addition to the load of the drill, which it must have adapted.
+    `traffic` is sent in addition to the load of the drill, which it must have adapted.
     """
 
     seed: int
     evidence: Path
     command: str
-    fitted: bool = False
-    exact: bool = False
     traffic: FileTraffic | None = None
 
 
@@ -207,10 +201,8 @@ class DrillRunner(ABC):
             drill.load.terminals,
             date_of(self._started),
             self._log,
-            greatest=max(drill.max_rate_multiple, drill.load.headroom),
-            fitted=run_options.fitted,
-            exact=run_options.exact,
-            min_rate=drill.load.min_rate,
+            base_rate=drill.base_rate,
+            downtime_limit_ms=drill.thresholds.longest_gap_ms,
             counts_refusals=self._refuses_by_design,
         )
         self._file_sender: FileTrafficSender | None = None
@@ -303,11 +295,12 @@ class DrillRunner(ABC):
             constant=drill.load.constant is True,
             business_date=self._load.business_date,
             duration_s=drill.longest_s + _TO_HEAL_S,
-            tempo=((0.0, self._load.first / drill.load.rate),),
+            tempo=((0.0, drill.base_rate / drill.load.rate),),
         )
         plan = self._address(plan)
         self._reporter.log(
-            f"load: {plan.rate:.0f} requests/s from {plan.describe_terminals()}, seed {plan.seed}"
+            f"load: {drill.base_rate:.0f} requests/s from {plan.describe_terminals()}, "
+            f"seed {plan.seed}"
         )
 
         with ExitStack() as stack:
@@ -317,11 +310,7 @@ class DrillRunner(ABC):
                 )
             generator = Generator(plan, self.folder, self._record_progress, self._on_host)
             self._generator = self._load.generator = stack.enter_context(generator)
-            stack.enter_context(
-                sampling_machine(
-                    self.folder, self._sampled, self._generator_pids, self._load.record_machine
-                )
-            )
+            stack.enter_context(sampling_machine(self.folder, self._sampled, self._generator_pids))
             context = self._create_context()
             run_steps(drill.steps, context, drill.longest_s, self._begin_step, self._all_guards)
             self._finish_under_load()
@@ -372,7 +361,7 @@ class DrillRunner(ABC):
     def _evaluate_and_seal(self) -> DrillResult:
         """Compute the drill's verdict, and seal its evidence with a manifest."""
         self._reporter.log("checking the evidence")
-        verdict = evaluate_folder(self.folder, self._drill.thresholds)
+        verdict = evaluate_folder(self.folder, self._drill.thresholds, is_sealing=True)
         record.seal(
             self.folder,
             self._drill,

@@ -10,8 +10,7 @@ The entry point is `bundle.read`. Read the modules in this order:
 4. `delay` and `usage` measure what the machine and the load generator added to them.
 5. `ruling` defines PASS, FAIL and INCONCLUSIVE. `loadtest.verdicts` chooses among them.
 
-For the modules about a user's own system, start at `loadtest.own_system`. `format1`, `format2` and
-`interference` keep the rules of earlier evidence formats.
+For the modules about a user's own system, start at `loadtest.own_system`.
 """
 
 from loadtest.compat.modules import evidence_attribute as __getattr__  # noqa: F401

@@ -39,7 +39,7 @@ class AcquirerBooks(msgspec.Struct, frozen=True, omit_defaults=True):
     """An acquirer, the payments that it takes, and its entries in the order of processing.
 
     `services` holds names, and no `brands` means all. `entries` is None if the books could not be
-    read, as for every acquirer that is not simulated.
+    read, as for every acquirer that is not simulated. `decline_rate` is the topology's.
     """
 
     name: str
@@ -47,6 +47,7 @@ class AcquirerBooks(msgspec.Struct, frozen=True, omit_defaults=True):
     brands: tuple[str, ...] = ()
     entries: Sequence[BookEntry] | None = None
     is_simulated: bool = True
+    decline_rate: float = 0.0
 
 
 def responsible_acquirer(

@@ -70,7 +70,7 @@ from loadtest.evidence.target import CLUSTER, RunTarget
 MANIFEST: Final = "manifest.json"
 ACQUIRERS: Final = "acquirers.json"
 REPLICAS: Final = "replicas.json"
-FORMAT: Final = 11
+FORMAT: Final = 12
 """The evidence format that this release writes; docs/evidence.md lists the differences."""
 _LEDGER_FORMAT: Final = 1
 _BLOCK_BYTES: Final = 65_536

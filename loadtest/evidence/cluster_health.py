@@ -44,6 +44,7 @@ class ClusterState:
     unknown: str = ""
     active_site: str = ""
     leader: str = ""
+    epoch: int = 0
 
     def describe(self) -> str:
         """Say in a few words whether the cluster is whole, and what it lacks."""

@@ -30,7 +30,7 @@ from loadtest.client.history import History, Result
 from loadtest.evidence.bursts import CALM_SALES, count_sales_to_end, find_bursts
 from loadtest.evidence.charges import SystemFile, terminal_number
 from loadtest.evidence.metrics import quantile_of_sorted, tally
-from loadtest.evidence.payments import MAX_REFUSED_PERCENT
+from loadtest.evidence.payments import MAX_ERROR_PERCENT
 
 _CALM_MS: Final = 5_000.0
 """Two bursts are apart after `CALM_SALES` and `OUTAGE_MS`, or at a low rate after this long."""
@@ -113,7 +113,7 @@ class Conditions:
 
     system: SystemFile
 
-    allowed_percent: float = MAX_REFUSED_PERCENT
+    allowed_percent: float = MAX_ERROR_PERCENT
     """The refusals that the user accepts. As many as occur before a fault are then no outage."""
 
     steady_ms: float = -math.inf
@@ -124,9 +124,6 @@ class Conditions:
 
     commands: Sequence[tuple[float, float]] = ()
     """When each fault or planned operation began and ended."""
-
-    counts_unsent: bool = True
-    """Whether a customer whose sale was due, but never sent, is counted as affected."""
 
     sampled_declines: Sequence[tuple[str, float]] = ()
     """The terminal and the time of each decline in Kessai's own sample of refunds and captures.
@@ -171,22 +168,40 @@ class _Outage:
     over_ms: float
 
 
-def measure_impact(history: History, conditions: Conditions) -> Impact:
-    """Count a run's affected customers, and find its longest outage."""
+class _Found(NamedTuple):
+    sales: Sequence[_Sale]
+    affected: list[_Affected]
+    usual_share: float
+    outages: list[_Outage]
+
+
+def _find_outages(history: History, conditions: Conditions) -> _Found:
     sales = history.scratch.sort(_list_sales(history, conditions.system), _Sale)
     affected = list(_list_affected(history, sales, conditions))
     measured = [sale for sale in affected if sales[sale.position].due_ms >= conditions.steady_ms]
     sampled = {(terminal_number(name), at_ms) for name, at_ms in conditions.sampled_declines}
     measured = [sale for sale in measured if (sale.terminal, sale.to_ms) not in sampled]
     usual_share = _usual_share(affected, sales, conditions)
-    outages = list(_list_outages(measured, sales, usual_share))
+    return _Found(sales, affected, usual_share, list(_list_outages(measured, sales, usual_share)))
+
+
+def find_open_outage_ms(history: History, conditions: Conditions, now_ms: float) -> float | None:
+    """Return the start of an outage that a repair at `now_ms` would count as having ended."""
+    outages = _find_outages(history, conditions).outages
+    starts_ms = (e.from_ms for e in outages if _lasted_until(e, now_ms, conditions))
+    return min(starts_ms, default=None)
+
+
+def measure_impact(history: History, conditions: Conditions) -> Impact:
+    """Count a run's affected customers, and find its longest outage."""
+    sales, affected, usual_share, outages = _find_outages(history, conditions)
     end_ms = history.heard[-1].heard_ms if history.heard else 0.0
     length_ms, at_ms = max(
         ((min(end_ms, outage.to_ms) - outage.from_ms, outage.from_ms) for outage in outages),
         default=(0.0, 0.0),
     )
     repaired_ms = conditions.find_last_end_ms(-math.inf)
-    unsent = sum(line.slots for line in history.unsent) if conditions.counts_unsent else 0
+    unsent = sum(line.slots for line in history.unsent)
     periods = list(_list_periods(affected, outages, conditions, end_ms))
     if periods:  # they were still queueing at the end
         periods[-1] = replace(periods[-1], affected=periods[-1].affected + unsent)
@@ -304,14 +319,14 @@ def _usual_share(
     """Return the share of affected sales that is no outage: about 1%, or what is accepted."""
     repaired_ms = conditions.find_last_end_ms(math.inf)
     has_stray = any(not conditions.disturbed_ms <= sale.from_ms <= repaired_ms for sale in affected)
-    if not has_stray and conditions.allowed_percent <= MAX_REFUSED_PERCENT:
+    if not has_stray and conditions.allowed_percent <= MAX_ERROR_PERCENT:
         return _FLAWLESS_SHARE
     calm = bisect.bisect_left(sales, conditions.disturbed_ms, key=attrgetter("due_ms"))
     failed = sum(sale.position < calm for sale in affected)
     # The calm period is short, so take an upper bound of its Poisson count.
     at_most = (failed + 3 * math.sqrt(failed) + 6) / max(1, calm)
     accepted = min(at_most, conditions.allowed_percent / 100, _MAX_USUAL_SHARE)
-    return max(MAX_REFUSED_PERCENT / 100, accepted)
+    return max(MAX_ERROR_PERCENT / 100, accepted)
 
 
 def _list_outages(

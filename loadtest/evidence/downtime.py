@@ -11,7 +11,7 @@ from deploy.downtime import OUTAGE_MS, longest_stall_of_sorted
 from loadtest.client.history import History, Result
 from loadtest.client.scratch import IN_MEMORY, Scratch
 from loadtest.evidence.events import AnyEvent, Healed, OperatorCommand, ServicesProbed
-from loadtest.evidence.payments import MAX_REFUSED_PERCENT, SLOW_MS, Payment, PaymentRow
+from loadtest.evidence.payments import MAX_ERROR_PERCENT, SLOW_MS, Payment, PaymentRow
 
 _COINCIDENCE: Final = 1e-5
 """Refusals in a row that are less likely than this, at the run's refusal rate, are an outage."""
@@ -101,7 +101,7 @@ def examine_end(payments: Sequence[Payment | PaymentRow], stopped_ms: float) -> 
             refused += each.result is Result.REFUSED
     if ended_ms > stopped_ms + SLOW_MS:
         return False, ended_ms
-    usual_share = max(MAX_REFUSED_PERCENT / 100, 1 - completed / (len(payments) - failed))
+    usual_share = max(MAX_ERROR_PERCENT / 100, 1 - completed / (len(payments) - failed))
     return failed > refused or usual_share**failed < _COINCIDENCE, ended_ms
 
 
@@ -110,7 +110,7 @@ def ended_by(start_ms: float, duration_ms: float, events: Sequence[AnyEvent]) ->
 
     The downtime must be finite. The last repair or command counts.
 
-    A repair is logged when it has finished. A service probe before it, or else its `began_ms`,
+    A repair is logged when it has finished. Its `began_ms`, or else a service probe before it,
     shows more exactly whether the downtime lasted until the repair began.
     """
     found, probed_after_ms = DowntimeEnd.ITSELF, None
@@ -123,12 +123,12 @@ def ended_by(start_ms: float, duration_ms: float, events: Sequence[AnyEvent]) ->
                 found, probed_after_ms = DowntimeEnd.OPERATORS, None
             # Downtime that starts this close to a repair was caused by it, not ended by it.
             case Healed() if min(after_ms, duration_ms) >= OUTAGE_MS:
-                if probed_after_ms is not None:
-                    if probed_after_ms <= duration_ms:
-                        return DowntimeEnd.REPAIR
-                elif event.began_ms is not None:
+                if event.began_ms is not None:
                     if OUTAGE_MS <= event.began_ms - start_ms <= duration_ms:
                         found = DowntimeEnd.REPAIR
+                elif probed_after_ms is not None:
+                    if probed_after_ms <= duration_ms:
+                        return DowntimeEnd.REPAIR
                 elif _REPAIR_WINDOW_MS[0] <= duration_ms - after_ms <= _REPAIR_WINDOW_MS[1]:
                     found = DowntimeEnd.REPAIR
     return found

@@ -44,10 +44,10 @@ class Noted(Event, frozen=True, tag="noted"):
 
 
 class LoadFitted(Event, frozen=True, tag="fitted"):
-    """Event: the load was fitted to what this machine sustains.
+    """Event: the load has reached the rate `played`, in requests/s.
 
-    In requests/s, `asked` is the drill's rate, `played` the rate used and `served` the most that
-    generator and cluster reached together.
+    Before evidence format 12, that could be below the drill's rate `asked`, to suit a machine that
+    had `served` only so many.
     `added` describes a replay or rate table that is sent as well.
     """
 
@@ -336,8 +336,8 @@ def _is_routine(event: AnyEvent) -> bool:
             return True
         case Observed(fault, took_effect=True):
             return fault != OPERATION
-        case LoadFitted(asked, played, added=""):
-            return played == asked  # the drill has already announced that rate
+        case LoadFitted(added=""):
+            return True  # the drill has already announced that rate
     return isinstance(event, Noted) and event.what == ENDED
 
 

@@ -20,17 +20,18 @@ from loadtest.evidence.downtime import downtime_horizon as downtime_horizon
 from loadtest.evidence.downtime import ends_in_outage as ends_in_outage
 from loadtest.evidence.downtime import examine_end, skip_pause_after_load
 from loadtest.evidence.downtime import longest_downtime as longest_downtime
-from loadtest.evidence.outcomes import UNANSWERED_REPEAT, is_undecided
-from loadtest.evidence.payments import MAX_REFUSED_PERCENT as MAX_REFUSED_PERCENT
+from loadtest.evidence.outcomes import ErrorKind, find_error, is_intended, is_undecided
+from loadtest.evidence.payments import MAX_ERROR_PERCENT as MAX_ERROR_PERCENT
 from loadtest.evidence.payments import SLOW_MS as SLOW_MS
 from loadtest.evidence.payments import Payment as Payment
 from loadtest.evidence.payments import PaymentRow, list_rows
 from loadtest.evidence.payments import is_new_payment as is_new_payment
 from loadtest.evidence.payments import is_payment as is_payment
 from loadtest.evidence.payments import payments_of as payments_of
+from loadtest.evidence.situations import UNANSWERED_REPEAT
 
 _SINGULARS: Final = {"end-of-day mismatches": "end-of-day mismatch", "inquiries": "inquiry"}
-_RESTRICTED: Final = "FAILED_PRECONDITION"
+RESTRICTED: Final = "FAILED_PRECONDITION"
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +76,9 @@ class Figures:
     must not pass a threshold. `undecided`: the part of `declined` that no acquirer decided.
     `failed_and_refused`: timeouts that a later attempt found refused; None before format 7.
 
+    `error_counts` has the errors by kind, and is None before format 12. The `intended_` counts are
+    the parts of `refused` and `undecided` that the run asked for, which no limit counts.
+
     Fields with a default are not stored in evidence format 1.
     """
 
@@ -109,11 +113,25 @@ class Figures:
     downtime_ongoing: bool = False
     undecided: int = 0
     failed_and_refused: int | None = None
+    error_counts: dict[ErrorKind, int] | None = None
+    intended_refusals: int = 0
+    intended_undecided: int = 0
+
+    @property
+    def errors(self) -> int:
+        """The requests that were never sent, timed out, or were refused or declined unasked."""
+        if self.error_counts is None:  # an earlier release's run, in which no decline was an error
+            return self.refused + self.failed - (self.failed_and_refused or 0) + self.unsent
+        return sum(self.error_counts.values())
+
+    def to_percent(self, requests: int) -> float:
+        """Return a number of requests as a percentage of all scheduled ones."""
+        return 100.0 * requests / max(1, self.slots)
 
     @property
     def refused_percent(self) -> float:
-        """Refused requests as a percentage of all scheduled ones."""
-        return 100.0 * self.refused / self.slots if self.slots else 0.0
+        """The refusals that the run did not ask for, as a percentage of all scheduled requests."""
+        return self.to_percent(self.refused - self.intended_refusals)
 
     @property
     def reversed(self) -> int:
@@ -177,6 +195,9 @@ class Tally:
     results: Counter[Result] = field(default_factory=Counter)
     refused_why: Counter[str] = field(default_factory=Counter)
     resolved: Counter[str] = field(default_factory=Counter)
+    error_counts: Counter[ErrorKind] = field(default_factory=Counter)
+    intended_refusals: int = 0
+    intended_undecided: int = 0
     repeats: int = 0
     retried: int = 0
     failed: int = 0
@@ -187,7 +208,7 @@ class Tally:
     reversals: int = 0
     unanswered_repeats: int = 0
 
-    def add(self, group: CallGroup, began_ms: float) -> Iterator[PaymentRow]:
+    def add(self, history: History, group: CallGroup, began_ms: float) -> Iterator[PaymentRow]:
         """Count a group of calls of a load that began at `began_ms`, and return its payments."""
         first_results = {line.ask: line for line in reversed(group.heard)}
         self.retried += sum(line.attempts > 1 for line in first_results.values())
@@ -202,13 +223,22 @@ class Tally:
         self.failed += sum(
             e.ask not in final or first_results[e.ask].result is unknown for e in in_load
         )
+        for intent in in_load:
+            last = final.get(intent.ask)
+            first = first_results[intent.ask].result if last else None
+            if kind := find_error(history, intent, first, last):
+                self.error_counts[kind] += 1
+            if last and (last.result is refused or is_undecided(last)):
+                is_asked_for = is_intended(history, intent, last)
+                self.intended_refusals += is_asked_for and last.result is refused
+                self.intended_undecided += is_asked_for and last.result is not refused
         for line in final.values():
             if line.resolved:
                 self.resolved[line.resolved] += 1
                 self.failed_and_refused += line.result is refused
             if line.result is refused:
                 self.refused_why[f"{line.code}: {line.detail}"] += 1
-                self.restricted += line.code == _RESTRICTED
+                self.restricted += line.code == RESTRICTED
             if line.heard_ms - line.intended_ms > SLOW_MS:
                 self.late += line.result is not unknown
         for line in group.final.values():
@@ -225,7 +255,7 @@ def tally(history: History) -> Tally:
     """Count a history's requests and list its payments, in one pass for all figures."""
     began_ms = min((e.at_ms for e in history.marks if e.name == "load began"), default=-math.inf)
     counts = Tally()
-    rows = chain.from_iterable(counts.add(group, began_ms) for group in history.groups())
+    rows = chain.from_iterable(counts.add(history, group, began_ms) for group in history.groups())
     counts.payments = history.scratch.store(rows, PaymentRow)
     return counts
 
@@ -234,15 +264,13 @@ def measure(
     history: History,
     steady_ms: float | None = None,
     disturbed: tuple[float, float] = (-math.inf, math.inf),
-    *,
-    counts_pause: bool = False,
 ) -> Figures:
     """Compute a run's downtime, latency and throughput. Raises `NothingMeasured`.
 
     Downtime, latency and throughput are measured from `steady_ms` (the first steady state) if it is
     given, and the longest wait over the payments scheduled while the cluster was `disturbed`.
     Counts cover the whole run. Downtime continues after arrivals have stopped (`downtime_horizon`).
-    It leaves out the pause before unknown outcomes are retried, unless it `counts_pause`.
+    It leaves out the pause before unknown outcomes are retried.
     """
     began_ms, stopped_ms = _load_interval(history)
     from_ms = began_ms if steady_ms is None else steady_ms
@@ -263,8 +291,7 @@ def measure(
     is_outage, ended_ms = examine_end(payments, stopped_ms)
     horizon_ms = downtime_horizon(history, payments, stopped_ms) if is_outage else ended_ms
     wait_ms = longest_wait(history, max(from_ms, first_ms), last_ms)
-    if not counts_pause:
-        horizon_ms = skip_pause_after_load(history, horizon_ms)
+    horizon_ms = skip_pause_after_load(history, horizon_ms)
     gap_ms, gap_at_ms = longest_downtime(payments, from_ms, horizon_ms, history.scratch)
     return Figures(
         slots=results.total() + unsent,
@@ -300,6 +327,9 @@ def measure(
         downtime_ongoing=is_outage,
         undecided=counts.undecided,
         failed_and_refused=counts.failed_and_refused,
+        error_counts=dict(counts.error_counts + Counter({ErrorKind.UNSENT: unsent})),
+        intended_refusals=counts.intended_refusals,
+        intended_undecided=counts.intended_undecided,
     )
 
 

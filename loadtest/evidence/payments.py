@@ -11,13 +11,14 @@ import msgspec
 
 from loadtest.client.history import SETTLED, CallGroup, History, Intent, Result
 from loadtest.client.request import Call, Request, Type
+from loadtest.evidence.outcomes import is_in_window
 from loadtest.evidence.situations import is_abandoned
 
 SLOW_MS: Final = 1_000.0
 """Latency above which a customer notices the wait."""
 
-MAX_REFUSED_PERCENT: Final = 1.0
-"""Default threshold for refused requests. It is above zero because a terminal that timed out may
+MAX_ERROR_PERCENT: Final = 1.0
+"""Default threshold for errors. It is above zero because a terminal that timed out may
 send a follow-up, such as a capture, before its original payment has arrived."""
 
 _NOT_PAYMENTS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.BALANCE})
@@ -88,11 +89,13 @@ class PaymentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def list_rows(group: CallGroup) -> Iterator[PaymentRow]:
-    """Yield the payments in a group of calls."""
+    """Yield the payments in a group of calls. Those that a window refused show no outage."""
     first_results = {line.ask: line for line in reversed(group.heard)}
     for intent in filter(is_new_payment, group.intents):
         if (last := group.final.get(intent.ask)) is None:
             yield PaymentRow(intent.intended_ms, intent.request.terminal, intent.written_ms)
+            continue
+        if is_in_window(last):
             continue
         first, result, exchange = first_results[intent.ask], last.result, last.exchange
         completed = result in SETTLED

@@ -11,7 +11,13 @@ import msgspec
 from loadtest.client.history import History, Result, ResultRecord, once_per_history
 from loadtest.client.request import Request
 from loadtest.client.services import label
-from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, is_answered, is_undecided
+from loadtest.evidence.outcomes import (
+    DECLINED_BY_SYSTEM,
+    find_error,
+    is_answered,
+    is_intended,
+    is_undecided,
+)
 from loadtest.evidence.payments import is_payment
 from loadtest.evidence.situations import is_abandoned
 
@@ -25,6 +31,7 @@ class RequestRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     `wait_ms` runs from its scheduled start to its last result. `is_new` is false for a deliberate
     repeat and for a sale that Kessai abandons, whose times say nothing about a customer's wait.
+    `is_intended_refusal` is true for a refusal that the run asked for, which is no error.
     """
 
     name: str
@@ -43,6 +50,7 @@ class RequestRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     code: str = ""
     heard_ms: float = 0.0
     is_declined: bool = False
+    is_intended_refusal: bool = False
 
 
 @once_per_history
@@ -79,7 +87,7 @@ def _list_rows(history: History, began_ms: float) -> Iterator[RequestRow]:
                 wait_ms=last.heard_ms - due_ms,
                 # As in `Figures`, a customer who gave up and paid otherwise has waited too.
                 has_latency=is_new and (has_answer or result is Result.REVERSED),
-                is_error=result is refused or first_results[intent.ask] is unknown,
+                is_error=bool(find_error(history, intent, first_results[intent.ask], last)),
                 is_unknown=result is unknown,
                 is_refused=result is refused,
                 is_answered=has_answer,
@@ -88,6 +96,7 @@ def _list_rows(history: History, began_ms: float) -> Iterator[RequestRow]:
                 code=last.code,
                 heard_ms=last.heard_ms,
                 is_declined=result is Result.DECLINED or last.code == DECLINED_BY_SYSTEM,
+                is_intended_refusal=result is refused and is_intended(history, intent, last),
             )
 
 

@@ -11,7 +11,9 @@ from typing import Final
 from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Request
 from loadtest.evidence.charges import SystemFile
-from loadtest.evidence.outcomes import UNANSWERED_REPEAT
+
+UNANSWERED_REPEAT: Final = "REPEAT_UNANSWERED"
+"""The code of a deliberate repeat that a user's own system gave no answer to."""
 
 _MEMO: Final = "situation:"
 

@@ -25,9 +25,6 @@ class RunTarget:
     has_node_logs: bool
     """Whether the evidence shows its leaders, operator commands and halts."""
 
-    is_calibrated: bool
-    """Whether a drill fits its rate to the machine first."""
-
     reports_stages: bool
     """Whether its responses say where their time went."""
 
@@ -52,9 +49,8 @@ class RunTarget:
             system=system,
             listing=listing,
             has_node_logs=False,
-            is_calibrated=False,
             reports_stages=False,
         )
 
 
-CLUSTER: Final = RunTarget(has_node_logs=True, is_calibrated=True, reports_stages=True)
+CLUSTER: Final = RunTarget(has_node_logs=True, reports_stages=True)

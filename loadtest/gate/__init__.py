@@ -1,1 +1,1 @@
-"""A load test as a pass or fail gate: its criteria, result and evidence (docs/load.md)."""
+"""The runner of load tests, whose evidence `loadtest.drills.verdict` judges."""

@@ -87,4 +87,5 @@ def summarise(status: ClusterStatus) -> ClusterState:
         active_site=status.active_site,
         # With PostgreSQL, every node serves.
         leader=status.leader.node if status.leader and not status.topology.postgres else "",
+        epoch=status.leader.epoch if status.leader else 0,
     )

@@ -17,11 +17,14 @@ from deploy.signals import outlive_terminal
 from deploy.state import COMMAND
 from loadtest.client.history import History
 from loadtest.client.request import JST
-from loadtest.evidence.bundle import EvidenceError, Manifest, read_json
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.evaluation import SavePlots, evaluate_folder
+from loadtest.drills.verdict.record import CRITERIA, read_criteria, seal_load_test
+from loadtest.drills.verdict.result import RunResult
+from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import CHARGES
 from loadtest.gate.ramp import SaturationDetector
-from loadtest.gate.result import Criteria, LoadResult, SavePlots, evaluate, seal
-from loadtest.gate.unfinished import CRITERIA, STARTED, Started, locked, reserving_space, running
+from loadtest.gate.unfinished import Started, locked, read_started, reserving_space, running
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
 from loadtest.runs.machine import sampling_machine
@@ -55,7 +58,7 @@ def run_load_test(
     locust_options: Sequence[str],
     save_plots: SavePlots,
     attend: Attend | None = None,
-) -> LoadResult:
+) -> RunResult:
     """Run the load, then evaluate and seal its evidence.
 
     A run that ends early gets a result that cannot pass. One that has measured nothing raises
@@ -95,10 +98,10 @@ def run_load_test(
             raise
 
 
-def finish(folder: Path, save_plots: SavePlots, say: Callable[[str], None]) -> LoadResult:
+def finish(folder: Path, save_plots: SavePlots, say: Callable[[str], None]) -> RunResult:
     """Compute and seal the verdict of a run that `lacks_only_verdict`. Raises `EvidenceError`."""
-    started = read_json(folder / STARTED, Started)
-    criteria = read_json(folder / CRITERIA, Criteria)
+    started = read_started(folder)
+    criteria = read_criteria(folder)
     try:
         with locked(folder):
             return _conclude(folder, replace(started, criteria=criteria), None, save_plots, say)
@@ -112,21 +115,21 @@ def _conclude(
     history: History | None,
     save_plots: SavePlots,
     say: Callable[[str], None],
-) -> LoadResult:
+) -> RunResult:
     """Evaluate a run and seal it. If that cannot be written, return it as unfinished."""
     manifest, criteria = started.manifest, started.criteria
     try:
-        result = evaluate(
-            folder, criteria, manifest.format, history=history, save_plots=save_plots, say=say
+        result = evaluate_folder(
+            folder, criteria, history=history, is_sealing=True, save_plots=save_plots, say=say
         )
-        seal(folder, criteria, result, manifest)
+        seal_load_test(folder, criteria, result, manifest)
     except (EvidenceError, OSError) as problem:
         cause = problem if isinstance(problem, OSError) else problem.__cause__
         if isinstance(cause, OSError):  # usually a full disk, which must not cost the summary
             (folder / VERDICT).unlink(missing_ok=True)
             why = criteria.unfinished or f"its verdict cannot be written: {cause}"
             with suppress(EvidenceError):
-                return evaluate(folder, replace(criteria, unfinished=why))
+                return evaluate_folder(folder, replace(criteria, unfinished=why))
         if criteria.interrupted:
             raise KeyboardInterrupt from None
         raise EvidenceError(criteria.unfinished or str(problem)) from problem

@@ -9,18 +9,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from coordinator.runtime.atomic_files import write_atomically
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.record import CRITERIA, to_criteria
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import Manifest
-from loadtest.gate.criteria import Criteria
 
+HISTORY: Final = "history-load.ndjson"
 STARTED: Final = "load-started.json"
-CRITERIA: Final = "load-test.json"
-"""It is written once everything that the verdict needs is in the folder."""
 
 _RESERVED_BYTES: Final = 128 * 1024
 
@@ -85,8 +85,24 @@ def _is_running(folder: Path) -> bool:
     return False
 
 
+def is_load_test(folder: Path) -> bool:
+    """Whether evidence is from a load test, not a drill. Raises `EvidenceError`."""
+    return is_unsealed(folder) or CRITERIA in bundle.read_manifest(folder).files
+
+
+class _Stored(msgspec.Struct):
+    manifest: Manifest
+    criteria: dict[str, Any]
+
+
+def read_started(folder: Path) -> Started:
+    """Read what a run recorded before its load. Raises `EvidenceError`."""
+    stored = bundle.read_json(folder / STARTED, _Stored)
+    return Started(stored.manifest, to_criteria(stored.criteria, folder / STARTED))
+
+
 def read_unsealed(folder: Path) -> Started:
     """Read the start of a run, with criteria that cannot pass. Raises `EvidenceError`."""
-    started = bundle.read_json(folder / STARTED, Started)
+    started = read_started(folder)
     cause = "it is still running" if _is_running(folder) else "its command was stopped early"
     return replace(started, criteria=replace(started.criteria, unfinished=cause))

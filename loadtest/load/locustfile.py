@@ -152,14 +152,18 @@ class Terminal(User):
         *,
         amount: int | None = None,
         card: str | None = None,
+        expect_decline: bool = False,
     ) -> ResultRecord:
         """Send a payment, or a follow-up to an earlier one, such as a refund.
 
-        `amount` is in yen or points, and `card` is a token. Both are random by default.
+        `amount` is in yen or points, and `card` is a token. Both are random by default. With
+        `expect_decline`, a decline is no error.
         """
         if amount is None and card is None:
-            return self.send(self.till.pay(service, kind))
-        return self.send(self.till.pay_with(service, kind, amount, card))
+            request = self.till.pay(service, kind)
+        else:
+            request = self.till.pay_with(service, kind, amount, card)
+        return self.send(self.till.expect_decline(request) if expect_decline else request)
 
     def send(self, request: Request) -> ResultRecord:
         """Send a request with retries.

@@ -10,7 +10,6 @@ from kessai_client.transport import monotonic_ms
 from loadtest.client.history import GeneratorSample, Line, Result, ResultRecord, Stall
 from loadtest.client.request import Request, Type
 from loadtest.evidence.attribution import LOOP_TURNS, split_response_time
-from loadtest.evidence.interference import BEHIND_MS
 from loadtest.evidence.metrics import SLOW_MS, quantile
 from loadtest.evidence.outcomes import is_served, is_undecided
 from loadtest.evidence.situations import is_abandoned
@@ -19,6 +18,9 @@ from node.loop_lag import LoopLag, Tick
 
 _MAX_CLIENT_TURNS: Final = 50
 """httpx needs dozens for one call. A longer wait is the system's, however busy the loop is."""
+
+_BEHIND_MS: Final = 20.0
+"""A generator that adds less to the mean request has kept its schedule."""
 
 
 def time_held_ms(busy_ms: float, lag_ms: float) -> float:
@@ -98,7 +100,7 @@ class Meter:
                 queued_ms=round(self._queued_ms, 1),
             )
         )
-        is_behind = self._own_ms > BEHIND_MS * len(self._latencies_ms)
+        is_behind = self._own_ms > _BEHIND_MS * len(self._latencies_ms)
         progress = Progress(
             at_s=round((now_ms - self._begin_ms) / 1000.0, 1),
             rate=round(self._served / elapsed_s, 1),

@@ -15,6 +15,8 @@ from itertools import accumulate
 from random import Random
 from typing import Final
 
+from msgspec.structs import replace
+
 from loadtest.client.request import (
     PAYS,
     REVERSIBLE,
@@ -27,7 +29,7 @@ from loadtest.client.request import (
     Type,
     following,
 )
-from loadtest.client.services import DECLINE_ENDINGS, Service, brand
+from loadtest.client.services import DECLINE_ENDINGS, DECLINE_MEMO, Service, brand
 
 
 class RequestBuilder:
@@ -368,6 +370,11 @@ class TrafficGenerator(RequestBuilder):
         self._credit_balance(payment.request, amount)
         return self.follow(payment.request, kind, amount)
 
+    def expect_decline(self, request: Request) -> Request:
+        """Return the request, marked so that its decline is no error. It gets no follow-up."""
+        self.record_decline(request)
+        return replace(request, memo=DECLINE_MEMO)
+
     def record_approval(self, request: Request) -> None:
         """Take note of an approved request. This traffic assumes approvals, and so ignores it."""
 
@@ -431,9 +438,10 @@ class TrafficGenerator(RequestBuilder):
         if held < amount and (top_up := self._refill(service, token, amount)):
             return top_up
         request = self.request(service, kind, amount, token)
-        if held >= amount:  # else: declined, not enough value
-            self._balances[service, token] = held - amount
-            self._remember(request)
+        if held < amount:
+            return self.expect_decline(request)
+        self._balances[service, token] = held - amount
+        self._remember(request)
         return request
 
     def _interrupted_sale(self, service: Service) -> Request:

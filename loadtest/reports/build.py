@@ -20,7 +20,8 @@ from loadtest.drills.definition.drill import Drill
 from loadtest.drills.verdict.measurement import find_conditions
 from loadtest.drills.verdict.outages import measure_outages
 from loadtest.drills.verdict.record import DrillEvidence
-from loadtest.drills.verdict.result import DrillVerdict, Row, with_claims
+from loadtest.drills.verdict.result import Row, RunResult, with_claims
+from loadtest.evidence.bundle import Manifest
 from loadtest.evidence.customers import list_waits
 from loadtest.evidence.downtime import DowntimeEnd, ended_by
 from loadtest.evidence.events import (
@@ -191,54 +192,71 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         )
         plot = plot_latency(evidence.history, figures.began_ms, figures.stopped_ms, evidence.folder)
         usage = plot_usage(evidence.history, figures.began_ms, figures.stopped_ms)
-    return DrillReport(
+    report = report_result(verdict, evidence.folder.name, evidence.manifest, evidence.seal, altered)
+    return replace(
+        report,
         outage_account=_build_account(evidence),
-        name=evidence.manifest.name,
         title=_title(drill),
         about=drill.about,
-        ruling=verdict.ruling,
         sentence=describe_verdict(verdict, is_sampled=bool(evidence.history.generator)),
         reason=verdict.reason or "; ".join(filter(None, (summary.broken, summary.unplayed))),
-        outcome=_build_outcome(evidence),
+        outcome=_build_outcome(evidence.verdict, evidence.events),
         gap_limit_ms=drill.thresholds.longest_gap_ms,
-        rows=tuple(_shown_rows(verdict)),
         timeline=timeline,
         recoveries=failovers,
-        figures=figures,
-        findings=verdict.findings,
         system=drill.topology,
         topology=evidence.cluster,
         on=(drill.on or Kind.PROCESSES) if evidence.cluster else "own",
         rate=_actual_rate(evidence),
         terminals=sum(header.terminals for header in evidence.history.headers),
         connections=sum(header.connections for header in evidence.history.headers),
-        folder=evidence.folder.name,
-        manifest=evidence.manifest,
-        seal=evidence.seal,
-        altered=tuple(altered),
-        latencies=verdict.latencies,
         latency_breakdown=breakdown,
         latency_plot=plot,
         usage_plot=usage,
         settled=drill.settled,
         own_system=evidence.target.system,
-        listing=verdict.listing,
-        situations=verdict.situations,
-        ordinary=verdict.ordinary,
-        losses=verdict.losses,
         wrong_examples=list_examples(evidence.wrong, figures.began_ms) if figures else (),
-        operations=verdict.operations,
         operation_rulings=rule_operations(verdict, drill.thresholds.longest_gap_ms),
         commands=evidence.commands,
-        measured_checks=verdict.measured_checks,
-        by_type=verdict.by_type,
-        backlog=verdict.backlog,
-        capacities=summary.carried,
-        errors=verdict.errors,
         examples=evidence.examples,
-        warnings=verdict.warnings,
-        paused_ms=verdict.paused_ms,
         claims=verdict.claims or with_claims(verdict, drill.thresholds, evidence.target).claims,
+    )
+
+
+def report_result(
+    result: RunResult, folder: str, manifest: Manifest, seal: str, altered: Iterable[str]
+) -> DrillReport:
+    """Return the part of a drill's or a load test's report that its sealed result holds."""
+    return DrillReport(
+        name=manifest.name,
+        title=same(manifest.name),
+        ruling=result.ruling,
+        reason=result.reason,
+        outcome=_build_outcome(result, ()),
+        rows=tuple(_shown_rows(result)),
+        figures=result.figures,
+        findings=result.findings,
+        folder=folder,
+        manifest=manifest,
+        seal=seal,
+        altered=tuple(altered),
+        latencies=result.latencies,
+        latency_breakdown=result.latency_breakdown,
+        listing=result.listing,
+        situations=result.situations,
+        ordinary=result.ordinary,
+        losses=result.losses,
+        operations=result.operations,
+        measured_checks=result.measured_checks,
+        by_type=result.by_type,
+        backlog=result.backlog,
+        capacities=result.course.carried,
+        errors=result.errors,
+        examples=result.examples,
+        warnings=result.warnings,
+        paused_ms=result.paused_ms,
+        claims=result.claims,
+        outage_account=result.outage_account,
     )
 
 
@@ -248,7 +266,7 @@ def _title(drill: Drill) -> BilingualText:
     return BilingualText(drill.title + suffix.en, drill.title_ja + suffix.ja)
 
 
-def _shown_rows(verdict: DrillVerdict) -> Iterator[Row]:
+def _shown_rows(verdict: RunResult) -> Iterator[Row]:
     """Yield the rows of the table of thresholds. A drill without a verdict has missed none."""
     for row in verdict.rows:
         if row.limit or row.what not in _IN_RESPONSES_TABLE:
@@ -265,24 +283,24 @@ def _actual_rate(evidence: DrillEvidence) -> float:
 # Summary
 
 
-def _build_outcome(evidence: DrillEvidence) -> Outcome:
+def _build_outcome(result: RunResult, events: Sequence[AnyEvent]) -> Outcome:
     """Extract a drill's headline metrics, such as downtime and lost payments."""
-    figures, summary = evidence.verdict.figures, evidence.verdict.course
-    impact = evidence.verdict.impact
-    others = count_other_harms(evidence.verdict.findings)
+    figures, summary = result.figures, result.course
+    impact = result.impact
+    others = count_other_harms(result.findings)
     harms = {harm: count for harm, count in others.items() if harm in FOLLOW_UP_HARMS}
-    ending = gap_ended(figures, evidence.events) if figures else DowntimeEnd.ITSELF
+    ending = gap_ended(figures, events) if figures else DowntimeEnd.ITSELF
     return Outcome(
         gap_ms=figures.longest_gap_ms if figures else None,
-        lost=count_harm(evidence.verdict.findings, Harm.LOST),
-        doubled=count_harm(evidence.verdict.findings, Harm.DUPLICATE),
+        lost=count_harm(result.findings, Harm.LOST),
+        doubled=count_harm(result.findings, Harm.DUPLICATE),
         unknown=figures.unknown_at_end if figures else None,
         p99_ms=figures.p99_ms if figures else None,
         services=summary.services,
         operator_steps=summary.operator_steps,
         gap_ended=DowntimeEnd.REPAIR if impact and summary.needed_repair else ending,
         affected=impact.affected if impact else None,
-        outage_ms=evidence.verdict.partial_outage_ms,
+        outage_ms=result.partial_outage_ms,
         wrong_follow_ups=sum(filter(None, harms.values())) if harms else None,
     )
 
@@ -320,10 +338,10 @@ def _build_timeline(
         events = evidence.events if evidence.target.has_node_logs else ()
         reigns = [clamp_span(term) for term in leader_terms(log_entries, done, topology, events)]
         modes = [clamp_span(span) for span in modes_in(log_entries, topology)]
-    fit = evidence.verdict.course.fit if evidence.target.is_calibrated else None
+    fit = evidence.verdict.course.fit
     return Timeline(
         knows_leaders=evidence.target.has_node_logs,
-        calibrated_s=clamp_to_load(fit.at_ms) if fit else 0.0,
+        calibrated_s=clamp_to_load(fit.at_ms) if fit and fit.served != fit.played else 0.0,
         length_s=length_s,
         meant=_actual_rate(evidence),
         seconds=by_second(evidence.history, figures),

@@ -13,6 +13,7 @@ from loadtest.evidence.customers import Impact
 from loadtest.evidence.errors import ErrorCount
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures
+from loadtest.evidence.outcomes import ErrorKind
 from loadtest.evidence.payments import SLOW_MS
 from loadtest.reports.words import filled
 from loadtest.verdicts.checks import MeasuredCheck, Status
@@ -67,6 +68,8 @@ def describe_service(
         yield phrase(
             "endless" if is_ongoing else "too_long", subject, seconds, (check.limit or 0) / 1000
         )
+    elif Metric.FINAL_OUTAGES in missed and Metric.APPROVED not in missed:
+        yield phrase("ended_in_outage")
     if Metric.UNKNOWN in missed:
         unknown = figures.unknown_at_end
         yield phrase("unknown_outcomes", count_of(unknown, "request"), unknown)
@@ -90,9 +93,16 @@ def describe_backlog(
 
 
 def describe_failed_requests(figures: Figures) -> Iterator[BilingualText]:
-    """Yield a sentence for the requests that timed out, and one for those that were refused."""
+    """Yield a sentence for the requests that timed out, were refused, or were declined unasked."""
     timeouts = "errors_reversed" if figures.reversed else "errors_timed_out"
-    for key, count in ((timeouts, figures.failed), ("errors_refused", figures.refused)):
+    kinds = figures.error_counts or {}
+    declined = kinds.get(ErrorKind.DECLINED, 0) + kinds.get(ErrorKind.UNDECIDED, 0)
+    counts = {
+        timeouts: figures.failed,
+        "errors_refused": figures.refused,
+        "errors_declined": declined,
+    }
+    for key, count in counts.items():
         if count:
             share = format_value(Metric.ERROR_PERCENT, 100 * count / max(1, figures.slots))
             requests = BilingualText(count_of(count, "request"), f"{count:,} 件")

@@ -17,7 +17,7 @@ from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.text import format_checked_value, format_limit, label_check
 
 if TYPE_CHECKING:
-    from loadtest.gate.result import LoadResult
+    from loadtest.drills.verdict.result import RunResult
 
 
 class FigureRow(NamedTuple):
@@ -52,18 +52,14 @@ def list_drill_rows(
     ]
 
 
-def list_load_rows(result: LoadResult) -> list[FigureRow]:
+def list_load_rows(result: RunResult) -> list[FigureRow]:
     """Return a row for each check of a load test."""
     if result.measured_checks:
         return [to_row(result, check) for check in result.measured_checks]
-    # Evidence before format 6 has only their texts.
-    return [
-        FigureRow(same(check.name), same(check.text.partition(": ")[2]), ruling=check.ruling)
-        for check in result.checks
-    ]
+    return list_drill_rows(result.rows, (), ())  # evidence before format 6 has only their texts
 
 
-def to_row(result: LoadResult, check: MeasuredCheck) -> FigureRow:
+def to_row(result: RunResult, check: MeasuredCheck) -> FigureRow:
     """Return the row of a load test's check, under the names of the harms that it has found."""
     findings = [finding for finding in result.findings if finding.checker == check.subject]
     harms = [harm.label for harm in count_harms(findings, result.losses) if harm.count]
@@ -71,7 +67,7 @@ def to_row(result: LoadResult, check: MeasuredCheck) -> FigureRow:
     if check.status is Status.DELAYED:
         value = filled("delay_explains", value)
     label = join_words(harms, " and ") if harms else label_check(check)
-    if check.metric is Metric.SERVED_SHARE and result.peak:
+    if check.metric is Metric.SERVED_SHARE and result.peak and result.workload:
         # The rate of a replay's workload is its mean. That of any other is its peak.
         is_replay = result.workload.profile == "replay"
         peak_per_s = result.peak.offered_per_s if is_replay else result.workload.rate

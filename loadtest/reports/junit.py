@@ -15,12 +15,12 @@ from loadtest.evidence.errors import ErrorCount
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
-from loadtest.load.verdict import Check
 from loadtest.reports.conclusion import describe_error
 from loadtest.verdicts.claims import Claim, describe_claims
 from loadtest.verdicts.loss_text import describe_loss
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
+from loadtest.verdicts.text import Check
 
 Document = Mapping[str, Any]
 

@@ -30,7 +30,7 @@ from loadtest.drills.definition.drill import Drill
 from loadtest.drills.faults import Fault
 from loadtest.drills.steps.base import describe_step
 from loadtest.drills.verdict import record
-from loadtest.drills.verdict.result import DrillVerdict, Row
+from loadtest.drills.verdict.result import Row, RunResult
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.downtime import longest_downtime
 from loadtest.evidence.events import (
@@ -82,7 +82,7 @@ class Recording:
     payments: dict[str, Payment] = field(default_factory=dict)
     waiting: set[str] = field(default_factory=set)
     events: tuple[AnyEvent, ...] = ()
-    verdict: DrillVerdict | None = None
+    verdict: RunResult | None = None
     _read: int = 0
 
     @classmethod

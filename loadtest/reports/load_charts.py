@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from deploy.bilingual import BilingualText
-from loadtest.gate.ramp import RampStep
+from loadtest.drills.verdict.ramp import RampStep
 from loadtest.load.peak_period import count_planned
 from loadtest.load.schedule import Profile
 from loadtest.load.table_clock import TableClock

@@ -1,4 +1,4 @@
-"""The report of a load test: its verdict, its limits, and its rates and latencies."""
+"""Reads a load test for its report, without its history if its plots were saved."""
 
 from __future__ import annotations
 
@@ -8,56 +8,36 @@ from pathlib import Path
 
 import msgspec
 
-from deploy.bilingual import BilingualText, same
-from deploy.operations.outage_text import tell
 from deploy.state import COMMAND
 from loadtest.client import history_file
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.evaluation import evaluate_folder, with_request_figures
+from loadtest.drills.verdict.measurement import count_answered_repeats
+from loadtest.drills.verdict.result import RunResult, to_load_document, with_claims
+from loadtest.drills.verdict.steps import Step, estimate_steps
 from loadtest.evidence import bundle
-from loadtest.evidence.attribution import Cause
 from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import EvidenceError, Manifest
+from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate import old_steps, ramp
-from loadtest.gate.result import (
-    CRITERIA,
-    Criteria,
-    LoadResult,
-    evaluate,
-    with_claims,
-    with_request_figures,
-)
-from loadtest.gate.steps import Step, estimate_steps
 from loadtest.gate.unfinished import is_unsealed, lacks_only_verdict, read_unsealed
 from loadtest.load.replay.row_index import break_down_run
-from loadtest.load.table_clock import TableClock
 from loadtest.reports import page
+from loadtest.reports.build import report_result
+from loadtest.reports.compare import compare as compare_runs
 from loadtest.reports.drift import Drift
-from loadtest.reports.figure_rows import list_load_rows
 from loadtest.reports.latency_plot import LatencyPlot
 from loadtest.reports.leader_changes import LeaderChange
-from loadtest.reports.load_charts import RunCharts, chart_over_time, chart_ramp, on_shared_scales
+from loadtest.reports.load_parts import lay_out
 from loadtest.reports.load_plots import LOAD_PLOTS, LoadPlots, draw_plots
 from loadtest.reports.load_text import (
     conclude_load_test,
-    describe_health,
-    describe_slowest,
-    describe_workload,
     inconclusive_reason,
 )
-from loadtest.reports.model import Timeline
-from loadtest.reports.outage_lanes import to_timeline
-from loadtest.reports.request_tables import baseline_table, step_table
-from loadtest.reports.tiles import list_load_tiles
 from loadtest.reports.usage_plot import UsagePlot
-from loadtest.reports.words import filled, join_words
+from loadtest.reports.words import word
 from loadtest.runs.countdown import counting_down
-from loadtest.runs.seal import VERDICT
-from loadtest.verdicts.checks import compare
-from loadtest.verdicts.formats import rules_of
-from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.periods import split_type_limits
-from loadtest.verdicts.text import format_limit, label_check
-from loadtest.verdicts.type_limits import check_types
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,25 +50,16 @@ class LoadTestReport:
     folder: str
     manifest: Manifest
     altered: tuple[str, ...]
-    result: LoadResult
+    result: RunResult
     reason: str
     latency_breakdown: LatencyBreakdown | None
     latency_plot: LatencyPlot | None
     usage_plot: UsagePlot | None
     criteria: Criteria
     drift: Drift | None = None
-    system_name: str = ""
+    system: SystemFile | None = None
     leader_changes: tuple[LeaderChange, ...] = ()
     seal: str = ""
-
-    @property
-    def needs_diagnostics(self) -> bool:
-        """Whether the generator or its machine explains the result."""
-        cause = self.latency_breakdown.cause if self.latency_breakdown else None
-        is_outside = cause in (Cause.GENERATOR, Cause.MACHINE)
-        return bool(self.result.limited_by) or (
-            is_outside and self.result.ruling is not Ruling.PASS
-        )
 
 
 def read(folder: Path, say: Callable[[str], None] = lambda text: None) -> LoadTestReport:
@@ -110,16 +81,20 @@ def _build(folder: Path, say: Callable[[str], None]) -> LoadTestReport:
         with counting_down(estimate_steps(folder) | {Step.BOOKS: 0, Step.LIMITS: 0}, say) as begin:
             history = history_file.scan(folder)
             begin(Step.FIGURES)
-            plots = draw_plots(folder, history, result.figures)
-            result = with_claims(result, target, history)
+            plots = draw_plots(folder, history, result.load_figures)
+            result = with_claims(
+                result,
+                criteria.thresholds,
+                target,
+                count_answered_repeats(history, result.load_figures),
+            )
             begin(Step.LATENCY)
             if result.total is None:
-                rules = rules_of(manifest.format)
-                result = with_request_figures(result, history, rules, criteria.profile)
-            breakdown = break_down_run(folder, history, result.figures.began_ms)
+                result = with_request_figures(result, history, criteria.profile)
+            breakdown = break_down_run(folder, history, result.load_figures.began_ms)
     return LoadTestReport(
         folder=folder.name,
-        system_name=system.name if system else "",
+        system=system,
         manifest=manifest,
         altered=altered,
         result=replace(result, latency_breakdown=None),
@@ -136,87 +111,43 @@ def _build(folder: Path, say: Callable[[str], None]) -> LoadTestReport:
 
 def _read_result(
     folder: Path, say: Callable[[str], None]
-) -> tuple[Manifest, tuple[str, ...], Criteria, LoadResult]:
+) -> tuple[Manifest, tuple[str, ...], Criteria, RunResult]:
     """Return the manifest, the altered files, the criteria and the result, even if unsealed."""
     if is_unsealed(folder):
         if lacks_only_verdict(folder):
             say(f"this run has no verdict yet; to get it, run: {COMMAND} verify {folder.name}")
         started = read_unsealed(folder)
-        result = evaluate(folder, started.criteria, started.manifest.format, say=say)
+        result = evaluate_folder(folder, started.criteria, say=say)
         return started.manifest, (), started.criteria, result
-    criteria = bundle.read_json(folder / CRITERIA, Criteria)
-    result = bundle.read_json(folder / VERDICT, LoadResult)
+    criteria = record.read_criteria(folder)
+    result = record.read_verdict(folder)
     return bundle.read_manifest(folder), tuple(bundle.altered(folder)), criteria, result
 
 
 def write(report: LoadTestReport, out: Path) -> None:
     """Write a load test's HTML report to `out` and its JSON next to it. Raises `ValueError`."""
-    result, baseline = report.result, report.criteria.baseline
-    template = page.environment().get_template("load_test.html")
-    html = template.render(
-        report=report,
-        is_altered=bool(report.altered),
-        title="live_title" if report.criteria.is_live_demo else "load_report",
-        about=describe_workload(result),
-        clock=TableClock.of(report.criteria.profile),
-        health=describe_health(result) if result.cluster else None,
-        story=tell(result.outage_account),
-        lanes=_lay_out_lanes(result),
-        conclusion=conclude_load_test(replace(result, advice="")),  # the page has that below
-        slowest=describe_slowest(result),
-        tiles=list_load_tiles(result),
-        rows=list_load_rows(result),
-        steps=step_table(result.steps),
-        step_limits=_describe_step_limits(report),
-        comparison=baseline_table(baseline, result) if baseline else None,
-        over_time=_chart_over_time(report),
-        over_rate=on_shared_scales(
-            chart_ramp(baseline.steps, baseline.sustained_rate) if baseline else None,
-            chart_ramp(result.steps, result.sustained_rate),
-        ),
+    result, criteria = (
+        replace(report.result, latency_breakdown=report.latency_breakdown),
+        report.criteria,
     )
-    content = {"format": page.FORMAT, "kind": "kessai load test report", "report": report}
+    shown = replace(
+        report_result(result, report.folder, report.manifest, report.seal, report.altered),
+        title=word("live_title" if criteria.is_live_demo else "load_report"),
+        sentence=conclude_load_test(replace(result, advice="")),  # the page has that below
+        system=report.system.name if report.system else criteria.target,
+        own_system=report.system,
+        on="own" if report.system else "",
+        rate=criteria.profile.rate,
+        terminals=criteria.profile.terminals,
+        latency_plot=report.latency_plot,
+        usage_plot=report.usage_plot,
+    )
+    html = page.html(
+        compare_runs([shown]), lay_out(result, criteria, report.leader_changes, report.drift)
+    )
+    document = msgspec.to_builtins(report) | {
+        "result": to_load_document(report.result),
+        "system_name": report.system.name if report.system else "",
+    }
+    content = {"format": page.FORMAT, "kind": "kessai load test report", "report": document}
     page.write_files(out, html, msgspec.json.format(msgspec.json.encode(content), indent=2))
-
-
-def _lay_out_lanes(result: LoadResult) -> Timeline | None:
-    length_s = (result.figures.stopped_ms - result.figures.began_ms) / 1000
-    return to_timeline(result.outage_account, length_s) if result.outage_account else None
-
-
-def _describe_step_limits(report: LoadTestReport) -> BilingualText:
-    """List the limits that decided a ramp's steps, such as "p99 latency <= 500 ms"."""
-    thresholds = report.criteria.thresholds
-    if rules_of(report.manifest.format).judges_each_step:
-        limits = ramp.step_limits(thresholds)
-        by_type, _ = split_type_limits(thresholds.by_type)
-    else:
-        limits, by_type = old_steps.step_limits(thresholds), {}
-    checks = [compare(metric, None, limits[metric]) for metric in Metric if metric in limits]
-    checks += check_types({}, by_type)  # only their names and limits are shown
-    return join_words(
-        [same("{} {}").fill(label_check(check), format_limit(check)) for check in checks]
-    )
-
-
-def label_leader_changes(report: LoadTestReport) -> list[tuple[float, BilingualText]]:
-    """Return the time and the description of each change of the approving server."""
-    cluster = report.result.cluster
-    key = "mark_leader" if cluster and cluster.before.leader else "mark_approver"
-    return [
-        (each.at_s, filled(key, each.before, each.after, each.at_s, each.downtime_ms / 1000))
-        for each in report.leader_changes
-    ]
-
-
-def _chart_over_time(report: LoadTestReport) -> list[RunCharts]:
-    result, profile, baseline = report.result, report.criteria.profile, report.criteria.baseline
-    marks = label_leader_changes(report)
-    clock = TableClock.of(profile)
-    planned = profile if result.figures.unsent else None
-    current = chart_over_time(result.over_time, planned, marks, peak=result.peak, clock=clock)
-    if not (baseline and current):
-        return on_shared_scales(current)
-    planned = profile if baseline.figures.unsent else None
-    earlier = chart_over_time(baseline.over_time, planned, peak=baseline.peak, clock=clock)
-    return on_shared_scales(earlier, current)

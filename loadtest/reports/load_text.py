@@ -31,26 +31,26 @@ from loadtest.verdicts.type_limits import SELECTORS, selects
 from loadtest.verdicts.words import phrase
 
 if TYPE_CHECKING:
-    from loadtest.gate.result import LoadResult
+    from loadtest.drills.verdict.result import RunResult
 
 _NAMED_REFUSALS: Final = 3
 
 
-def conclude_load_test(result: LoadResult) -> BilingualText:
+def conclude_load_test(result: RunResult) -> BilingualText:
     """Return what follows the ruling: why a run did not pass, and its rate and latency."""
     remarks = [describe_health(result)] if result.cluster and result.degradation else []
     if result.advice:
         remarks.append(same(result.advice))
     remark = join_words(remarks, "; ") if remarks else None
     rate = _describe_rate(result)
-    if result.was_disturbed and not result.figures.downtime_ongoing:
-        downtime_s = result.figures.longest_gap_ms / 1000
+    if result.was_disturbed and not result.load_figures.downtime_ongoing:
+        downtime_s = result.load_figures.longest_gap_ms / 1000
         rate = paragraph([rate, filled("load_longest_downtime", downtime_s)])
     if not (result.interrupted or result.unfinished):  # their last requests were cut off
-        rate = paragraph([rate, *describe_backlog(result.backlog, result.figures)])
+        rate = paragraph([rate, *describe_backlog(result.backlog, result.load_figures)])
         # A ramp overloads on purpose, and a user's own system has a count of affected customers.
         if not (result.steps or result.impact):
-            rate = paragraph([rate, *describe_failed_requests(result.figures)])
+            rate = paragraph([rate, *describe_failed_requests(result.load_figures)])
     if result.ruling is Ruling.PASS:
         return paragraph([rate, conclude([_describe_charges(result), remark], ())])
     if result.ruling is Ruling.INCONCLUSIVE:
@@ -61,17 +61,18 @@ def conclude_load_test(result: LoadResult) -> BilingualText:
     return paragraph([conclude(facts, result.errors), rate])
 
 
-def describe_workload(result: LoadResult) -> BilingualText:
+def describe_workload(result: RunResult) -> BilingualText:
     """Return the subtitle of a load test's page: its profile, requests, duration and terminals."""
     workload = result.workload
-    duration_s = (result.figures.stopped_ms - result.figures.began_ms) / 1000
-    sizes = result.requests, duration_s, workload.terminals
+    assert workload is not None
+    duration_s = (result.load_figures.stopped_ms - result.load_figures.began_ms) / 1000
+    sizes = result.load_figures.slots, duration_s, workload.terminals
     if workload.profile == "table":  # the user gave a file, and has never seen this name
         return filled("load_about_table", round(workload.rate, 2), *sizes)
     return filled("load_about", workload.profile, *sizes)
 
 
-def describe_health(result: LoadResult) -> BilingualText:
+def describe_health(result: RunResult) -> BilingualText:
     """Say in a clause how the cluster fared: by its outages or, without any, by its alarms."""
     assert result.cluster
     outages = result.outage_account.outages if result.outage_account else ()
@@ -86,13 +87,12 @@ def describe_health(result: LoadResult) -> BilingualText:
     return filled("outage_not_recovered" if after.faults else "outage_recovered", count)
 
 
-def inconclusive_reason(result: LoadResult) -> str:
+def inconclusive_reason(result: RunResult) -> str:
     """Say why a load test has no verdict, also if its evidence is too old to have a `reason`."""
-    doubts = "; ".join(each.text for each in result.checks if each.ruling is Ruling.INCONCLUSIVE)
-    return result.reason or doubts or "the test was interrupted"
+    return result.reason or "the test was interrupted"
 
 
-def _translate_reason(result: LoadResult) -> BilingualText:
+def _translate_reason(result: RunResult) -> BilingualText:
     """Add Japanese if delay is the only reason. The others are recorded only in English."""
     reason = inconclusive_reason(result)
     checks = [check for check in result.measured_checks if check.metric is not Metric.OUTSIDE_LIMIT]
@@ -102,12 +102,12 @@ def _translate_reason(result: LoadResult) -> BilingualText:
     return same(reason)
 
 
-def _describe_miss(result: LoadResult) -> BilingualText | None:
+def _describe_miss(result: RunResult) -> BilingualText | None:
     """Return a clause for the worst miss that is not about money."""
     missed = [check for check in result.measured_checks if check.status is Status.MISSED]
     if any(check.metric is Metric.SCENARIO_ERRORS for check in missed):
         return phrase("scenario_failed")
-    if outage := next(describe_service(missed, result.figures, result.impact), None):
+    if outage := next(describe_service(missed, result.load_figures, result.impact), None):
         return outage
     labels = [
         name_limit(check.metric, label_check(check))
@@ -115,7 +115,7 @@ def _describe_miss(result: LoadResult) -> BilingualText | None:
         if check.metric is not Metric.VIOLATIONS
     ]
     if not missed:  # evidence before format 6
-        labels = [same(check.name) for check in result.checks if check.ruling is Ruling.FAIL]
+        labels = [same(row.what) for row in result.rows if row.good is False]
     if not labels:
         return None
     clause = phrase("missed_limits" if len(labels) > 1 else "missed_limit", join_words(labels))
@@ -128,8 +128,8 @@ def _describe_miss(result: LoadResult) -> BilingualText | None:
     return filled("type_not_sent", clause, ", ".join(unsent)) if unsent else clause
 
 
-def _describe_rate(result: LoadResult) -> BilingualText:
-    figures, total = result.figures, result.total
+def _describe_rate(result: RunResult) -> BilingualText:
+    figures, total = result.load_figures, result.total
     if step := result.sustained_step:
         key = "ramp_at_least" if result.is_lower_bound else "ramp_sustained"
         return filled(key, step.rate, format_value(Metric.P99, step.p99_ms))
@@ -144,7 +144,7 @@ def _describe_rate(result: LoadResult) -> BilingualText:
     return filled("load_served", *rates, *latencies)
 
 
-def _describe_charges(result: LoadResult) -> BilingualText | None:
+def _describe_charges(result: RunResult) -> BilingualText | None:
     if result.listing and result.listing.problem:
         text = filled("charges_unchecked", result.listing.problem)
     elif result.findings:
@@ -152,12 +152,12 @@ def _describe_charges(result: LoadResult) -> BilingualText | None:
     else:
         return None
     if result.impact and result.impact.affected:
-        affected = describe_affected(result.impact, result.figures.longest_gap_ms)
+        affected = describe_affected(result.impact, result.load_figures.longest_gap_ms)
         return join_words([text, affected], "; ")
     return text
 
 
-def describe_slowest(result: LoadResult) -> BilingualText | None:
+def describe_slowest(result: RunResult) -> BilingualText | None:
     """Name the type of request with the highest p99 latency; None if none completed."""
     timed = {name: figures for name, figures in result.by_type.items() if figures.latency}
     if not timed:
@@ -202,11 +202,11 @@ def list_counts(figures: Figures) -> Iterator[BilingualText]:
         yield word("ended_in_outage")
 
 
-def list_load_details(result: LoadResult) -> Iterator[BilingualText]:
+def list_load_details(result: RunResult) -> Iterator[BilingualText]:
     """Yield the lines about the customers, errors and wrong payments of a user's own system."""
     if impact := result.impact:
-        yield describe_affected(impact, result.figures.longest_gap_ms)
-        yield filled("exercised", describe_exercised(impact, result.figures.repeats))
+        yield describe_affected(impact, result.load_figures.longest_gap_ms)
+        yield filled("exercised", describe_exercised(impact, result.load_figures.repeats))
     yield from map(describe_error, result.errors)
     yield from map(describe_loss, result.losses)
     yield from list_stories(result.examples)

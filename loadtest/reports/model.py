@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass, field
+from typing import Final
 
 from deploy.bilingual import BilingualText
 from deploy.operations.outage_model import OutageAccount
@@ -34,6 +35,8 @@ from loadtest.verdicts.claims import Claim
 from loadtest.verdicts.request_figures import ByType
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.wrong_payments import Example
+
+_NO_TEXT: Final = BilingualText("", "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +108,7 @@ class Timeline:
 
     A fault that needs no healing has zero length. `modes`: the inter-site replication modes.
     `meant`: the target rate in requests/s. `events`: the runner's log messages.
+    `calibrated_s`: how long an earlier release took to fit its rate to the machine.
     `scaled_to`: the metrics that the axes must fit, if those of another run are among them.
     `scaled_to_rate`: the highest target rate of those runs.
     """
@@ -183,9 +187,9 @@ class Outcome:
         return self.outage_ms or self.gap_ms
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DrillReport:
-    """Everything that a report shows about one drill run.
+    """Everything that a report shows about one run. A load test is a drill without faults.
 
     `timeline` and `figures` are None if no load was measured. `system`: the topology's name. `on`:
     the kind of cluster. `seal`: the manifest's SHA-256. `altered`: files that do not match it.
@@ -195,23 +199,23 @@ class DrillReport:
 
     name: str
     title: BilingualText
-    about: str
+    about: str = ""
     ruling: Ruling
-    sentence: BilingualText
+    sentence: BilingualText = _NO_TEXT
     reason: str
     outcome: Outcome
-    gap_limit_ms: float | None
+    gap_limit_ms: float | None = None
     rows: tuple[Row, ...]
-    timeline: Timeline | None
-    recoveries: tuple[Recovery, ...]
+    timeline: Timeline | None = None
+    recoveries: tuple[Recovery, ...] = ()
     figures: Figures | None
     findings: tuple[Finding, ...]
-    system: str
-    topology: Topology | None
-    on: str
-    rate: float
-    terminals: int
-    connections: int
+    system: str = ""
+    topology: Topology | None = None
+    on: str = ""
+    rate: float = 0.0
+    terminals: int = 0
+    connections: int = 0
     folder: str
     manifest: Manifest
     seal: str

@@ -24,6 +24,7 @@ from loadtest.reports import charts, compare, cutover, latency_text
 from loadtest.reports.capacity_text import capacity_table, chart_capacity
 from loadtest.reports.figure_rows import list_drill_rows
 from loadtest.reports.latency_plot import percent_of
+from loadtest.reports.load_parts import LoadParts
 from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
 from loadtest.reports.request_tables import type_table
@@ -43,8 +44,11 @@ _SHOWN: Final = 10
 """Maximum problems shown per checker."""
 
 
-def html(comparison: Comparison) -> str:
-    """Render the HTML report: an overview if there are several drills, then each drill."""
+def html(comparison: Comparison, load: LoadParts | None = None) -> str:
+    """Render the HTML report: an overview if there are several drills, then each run.
+
+    `load` has the parts that only the report of a load test has.
+    """
     counts = Counter(report.ruling for report in comparison.reports)
     listed = Counter(each.ruling for each in comparison.listings)
     counts += listed
@@ -54,6 +58,7 @@ def html(comparison: Comparison) -> str:
         .get_template("page.html")
         .render(
             comparison=comparison,
+            load=load,
             reports=comparison.reports,
             is_altered=any(each.altered for each in comparison.reports)
             or any(each.altered for each in comparison.listings),

@@ -17,9 +17,9 @@ from loadtest.verdicts.text import format_value
 from loadtest.verdicts.words import phrase
 
 if TYPE_CHECKING:
-    from loadtest.gate.baseline import Baseline
-    from loadtest.gate.ramp import RampStep
-    from loadtest.gate.result import LoadResult
+    from loadtest.drills.verdict.baseline import Baseline
+    from loadtest.drills.verdict.ramp import RampStep
+    from loadtest.drills.verdict.result import RunResult
 
 _CONDITION_WORDS: Final = {
     Metric.ELAPSED_PERCENT: "step_cut_short",
@@ -110,7 +110,7 @@ def label_condition(check: MeasuredCheck) -> BilingualText:
     return phrase("of_subject", label, check.subject) if check.subject else label
 
 
-def baseline_table(baseline: Baseline, result: LoadResult) -> Table:
+def baseline_table(baseline: Baseline, result: RunResult) -> Table:
     """Return the figures of both runs side by side."""
     table: Table = [tuple(map(word, ("figure", "baseline", "this_run", "column_change")))]
     for label, metric, before, now in _pair_figures(baseline, result):
@@ -121,15 +121,15 @@ def baseline_table(baseline: Baseline, result: LoadResult) -> Table:
 
 
 def _pair_figures(
-    baseline: Baseline, result: LoadResult
+    baseline: Baseline, result: RunResult
 ) -> Iterator[tuple[BilingualText, Metric, float | None, float | None]]:
     if baseline.sustained_rate is not None:
         rate = Metric.SUSTAINED_RATE
         yield rate.label, rate, baseline.sustained_rate, result.sustained_rate
     for metric in Metric:
         if metric.definition.baseline_name and metric.definition.read:
-            has_data = result.figures.payments or metric not in LATENCIES
-            now = metric.read(result.figures) if has_data else None
+            has_data = result.load_figures.payments or metric not in LATENCIES
+            now = metric.read(result.load_figures) if has_data else None
             yield metric.label, metric, metric.read(baseline.figures), now
     for name, before in baseline.by_type.items():
         label = phrase("of_subject", Metric.P99.label, label_type(name))

@@ -24,7 +24,7 @@ from loadtest.verdicts.request_figures import sum_rates
 from loadtest.verdicts.text import BASELINE, format_limit, format_value
 
 if TYPE_CHECKING:
-    from loadtest.gate.result import LoadResult
+    from loadtest.drills.verdict.result import RunResult
 
 
 class Tile(NamedTuple):
@@ -48,7 +48,11 @@ def list_tiles(report: DrillReport) -> Iterator[Tile]:
         yield Tile(
             label, seconds(outcome.worst_ms), seconds(limit_ms) if limit_ms else "", is_missed
         )
-    if report.backlog and not report.capacities:
+    if (
+        report.backlog
+        and (has_faults or _is_limited(report, Metric.BACKLOG))
+        and not report.capacities
+    ):
         yield _backlog_tile(report.backlog, report.measured_checks)
     if outcome.affected is not None:
         yield Tile(word("customers_affected"), count(outcome.affected))
@@ -70,7 +74,11 @@ def list_tiles(report: DrillReport) -> Iterator[Tile]:
         yield Tile(word("services"), f"{outcome.services} / {len(OFFERED)}", "", is_reduced)
 
 
-def list_load_tiles(result: LoadResult) -> Iterator[Tile]:
+def _is_limited(report: DrillReport, metric: Metric) -> bool:
+    return any(check.metric is metric for check in report.measured_checks)
+
+
+def list_load_tiles(result: RunResult) -> Iterator[Tile]:
     """Yield a load test's tiles. Those of a ramp are of its highest sustained step."""
     checks, total = result.measured_checks, result.total
     if result.sustained_rate is not None:
@@ -84,14 +92,14 @@ def list_load_tiles(result: LoadResult) -> Iterator[Tile]:
     elif total:
         tiles = _rate_tiles(total.offered_per_s, total.served_per_s)
         tiles += [_metric_tile(metric, total.read(metric), checks) for metric in PERCENTILES]
-        tiles.append(_error_tile(total.read(Metric.ERROR_PERCENT), result.figures, checks))
+        tiles.append(_error_tile(total.read(Metric.ERROR_PERCENT), result.load_figures, checks))
         if result.peak:
             yield from _peak_tiles(result.peak)
             tiles = [tile._replace(label=filled("in_the_whole_run", tile.label)) for tile in tiles]
         yield from tiles
         if result.was_disturbed:
-            tile = _metric_tile(Metric.DOWNTIME, result.figures.longest_gap_ms, checks)
-            is_ongoing = result.figures.downtime_ongoing
+            tile = _metric_tile(Metric.DOWNTIME, result.load_figures.longest_gap_ms, checks)
+            is_ongoing = result.load_figures.downtime_ongoing
             yield tile._replace(value=f"≥ {tile.value}") if is_ongoing else tile
         if backlog := result.backlog:
             tile = _backlog_tile(backlog, checks)

@@ -9,7 +9,7 @@ from operator import attrgetter
 from deploy.bilingual import BilingualText, same
 from loadtest.checkers import Harm, Verdict
 from loadtest.drills.verdict.capacity import is_of_state
-from loadtest.drills.verdict.result import DrillVerdict
+from loadtest.drills.verdict.result import RunResult
 from loadtest.evidence.operations import State
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
@@ -38,7 +38,7 @@ from loadtest.verdicts.words import phrase
 from loadtest.verdicts.wrong_payments import Example
 
 
-def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> BilingualText:
+def describe_verdict(verdict: RunResult, *, is_sampled: bool = True) -> BilingualText:
     """Conclude a drill in a few sentences, in English and Japanese.
 
     `is_sampled` is false for old evidence, which has no samples of the load generator.
@@ -63,7 +63,7 @@ def describe_verdict(verdict: DrillVerdict, *, is_sampled: bool = True) -> Bilin
     return paragraph([*sentences, *_describe_rate(verdict)])
 
 
-def _describe_rate(verdict: DrillVerdict) -> Iterator[BilingualText]:
+def _describe_rate(verdict: RunResult) -> Iterator[BilingualText]:
     # A capacity test has a rate for each state, and `retries` is not about load.
     is_about_load = not (verdict.course.carried or verdict.is_only_provoked)
     if verdict.figures and verdict.by_type and is_about_load:
@@ -73,7 +73,7 @@ def _describe_rate(verdict: DrillVerdict) -> Iterator[BilingualText]:
             yield from describe_failed_requests(verdict.figures)
 
 
-def _describe_peaks_alone(verdict: DrillVerdict) -> BilingualText | None:
+def _describe_peaks_alone(verdict: RunResult) -> BilingualText | None:
     """Conclude a capacity test in which nothing but its peaks was missed.
 
     The rows above the conclusion have each missed condition of each state, so it names them once.
@@ -93,7 +93,7 @@ def _describe_peaks_alone(verdict: DrillVerdict) -> BilingualText | None:
     return paragraph([filled("peak_excused", states[0].peak, source), capacity])
 
 
-def list_details(verdict: DrillVerdict) -> Iterator[BilingualText]:
+def list_details(verdict: RunResult) -> Iterator[BilingualText]:
     """Yield the lines that the terminal has between a drill's figures and its conclusion."""
     if verdict.ruling is Ruling.FAIL and verdict.course.broken:
         yield filled("failed_steps", verdict.course.broken)
@@ -112,7 +112,7 @@ def list_stories(examples: Iterable[Example]) -> Iterator[BilingualText]:
         yield same("{}: {}").fill(first.id, first.story)
 
 
-def _list_failures(verdict: DrillVerdict) -> Iterator[BilingualText | None]:
+def _list_failures(verdict: RunResult) -> Iterator[BilingualText | None]:
     """Yield what happened to the money, and then the worst of everything else."""
     harms = describe_harms(verdict.findings, verdict.losses)
     wrong = sorted((e for e in verdict.situation_rows if e.wrong), key=lambda result: -result.wrong)
@@ -150,7 +150,7 @@ def _list_failures(verdict: DrillVerdict) -> Iterator[BilingualText | None]:
     yield from others[:1]
 
 
-def _list_remarks(verdict: DrillVerdict) -> Iterator[BilingualText]:
+def _list_remarks(verdict: RunResult) -> Iterator[BilingualText]:
     """Yield the sentences that say how the drill differed from its file."""
     begun, left = (
         ", ".join(each.name for each in verdict.operations if each.state is state)
@@ -165,7 +165,7 @@ def _list_remarks(verdict: DrillVerdict) -> Iterator[BilingualText]:
         yield filled("rate_reduced", f"{reduction.played:,.0f}", f"{reduction.asked:,.0f}")
 
 
-def _describe_pass(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualText:
+def _describe_pass(verdict: RunResult, *, is_sampled: bool) -> BilingualText:
     summary = verdict.course
     if summary.carried:
         return describe_capacity(summary.carried, verdict.size, is_sampled=is_sampled)
@@ -175,7 +175,7 @@ def _describe_pass(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualText:
         return all_right
     gap_ms = verdict.figures.longest_gap_ms if verdict.figures else 0.0
     gap = f"{(verdict.partial_outage_ms or gap_ms) / 1000:.2f}"
-    if verdict.figures and verdict.figures.downtime_ongoing:  # it passes only without a threshold
+    if verdict.figures and verdict.figures.downtime_ongoing:  # this passed before format 12
         return BilingualText(
             f"Payments stopped for at least {gap} s and did not resume; no threshold limits that.",
             f"決済は {gap} 秒以上停止し、再開しませんでした。これを制限するしきい値はありません。",
@@ -196,7 +196,7 @@ def _describe_pass(verdict: DrillVerdict, *, is_sampled: bool) -> BilingualText:
     )
 
 
-def _inconclusive_reason(verdict: DrillVerdict) -> str:
+def _inconclusive_reason(verdict: RunResult) -> str:
     """Say why a drill has no verdict, also if its evidence is too old to have a `reason`."""
     unknown = (
         ": ".join((f"{each.checker} reached no result", *each.problems[:1], *each.notes[:1]))

@@ -27,7 +27,7 @@ PROMISES: Final = (LEADER, SWITCH, SITE)
 """The failures that the renewal promises to survive."""
 
 DEMO_RATE: Final = 20.0
-"""Requests per second that one shared core sustains, so that no time is spent on calibration."""
+"""Requests per second that one shared core sustains."""
 
 
 def find_systems(before: str, after: str) -> dict[str, Topology]:
@@ -62,7 +62,7 @@ def demo_drill(job: Job, rate: float, kind: Kind) -> Drill:
         title=title.en,
         title_ja=title.ja,
         steps=tuple(steps),
-        load=replace(drill.load, min_rate=rate, constant=True),
+        load=replace(drill.load, constant=True),
         on=kind,
     )
 

@@ -47,7 +47,7 @@ def run_on_cluster(store: ReviewStore, display: ProgressReporter, job: Job) -> D
     rate = store.plan.latency_rate_of(job) or store.plan.rate
     drill = drill_of(job.batch, job.name, job.topology, rate, policy, job.seed)
     drill = replace(drill, settled=store.plan.settled)
-    options = RunOptions(job.seed, folder.resolve() / EVIDENCE, store.plan.command(), fitted=True)
+    options = RunOptions(job.seed, folder.resolve() / EVIDENCE, store.plan.command())
     with (folder / "review.log").open("a", encoding="utf-8", buffering=1) as log:
 
         def write(line: str) -> None:

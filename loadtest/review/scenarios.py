@@ -349,7 +349,8 @@ def drill_of(
         title_ja=f"{name} の設計レビュー",
         about=" ".join(f"{each.title.en}." for each in batch),
         steps=tuple(steps),
-        thresholds=Thresholds(services=0),  # a limited standby may refuse the other services
+        # A limited standby may refuse the other services, and an outage may outlast a deadline.
+        thresholds=Thresholds(services=0, max_error_percent=100, refused_percent=1, unserved=0),
         load=_load_of(batch, rate),
         topology=name,
         on=Kind.NETNS,

@@ -74,7 +74,13 @@ def _describe_backlog(cluster: Cluster, min_age_ms: float | None) -> str:
 def save_acquirers(folder: Path, topology: Topology) -> None:
     """Save the list of a topology's acquirers to `folder`, if it has any."""
     if listed := [
-        AcquirerBooks(each.name, each.services, each.brands, is_simulated=each.simulated)
+        AcquirerBooks(
+            each.name,
+            each.services,
+            each.brands,
+            is_simulated=each.simulated,
+            decline_rate=each.simulation.decline_rate,
+        )
         for each in topology.acquirers
     ]:
         write_json(folder / bundle.ACQUIRERS, listed)

@@ -188,7 +188,6 @@ def sampling_machine(
     folder: Path,
     cluster: Cluster | None,
     generator_pids: Callable[[], Iterable[int]],
-    on_sample: Callable[[MachineSample], None] = lambda sample: None,
 ) -> Iterator[None]:
     """Within the block, add a sample to a run's evidence once a second, on a separate thread."""
     stopping = threading.Event()
@@ -202,7 +201,6 @@ def sampling_machine(
             ):
                 with suppress(OSError):  # the generator reports a full disk
                     history.write(each)
-                on_sample(each)
 
     with Recorder(folder / MACHINE_HISTORY) as history:
         thread = threading.Thread(target=sample, args=(history,), name="machine", daemon=True)

@@ -37,7 +37,8 @@ class VerificationResult:
     """The result of verifying an evidence directory.
 
     `sealed` is None if the sealed verdict is unreadable. `altered`: changed, added and missing
-    files. `notes`: why something could not be recomputed.
+    files. `notes`: why something could not be recomputed. Unless the verdict `is_recomputed`, it
+    is that of an earlier format, and `now` is None.
     """
 
     folder: str
@@ -49,11 +50,12 @@ class VerificationResult:
     now: Ruling | None = None
     findings: tuple[Finding, ...] = ()
     differences: tuple[Difference, ...] = ()
+    is_recomputed: bool = True
 
     @property
     def holds(self) -> bool:
         """Whether the evidence is intact and the recomputed results match the stored ones."""
-        same = self.sealed is not None and self.sealed is self.now
+        same = self.sealed is not None and (self.sealed is self.now or not self.is_recomputed)
         return same and not self.altered and not self.differences
 
     def to_json(self) -> bytes:

@@ -21,10 +21,6 @@ class DrillFailed(RuntimeError):
     """The drill could not run as written; the message gives the step and the reason."""
 
 
-class MachineTooSlow(DrillFailed):
-    """The drill could not sustain its minimum rate."""
-
-
 class StepCheckFailed(DrillFailed):
     """The cluster failed a step's check, which fails the drill."""
 

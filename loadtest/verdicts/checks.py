@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from deploy.bilingual import BilingualText
 from loadtest.checkers import Finding, Verdict
+from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.thresholds import is_at_least, is_at_most
 from loadtest.verdicts.metrics import Metric, Trait
@@ -79,6 +80,16 @@ def compare_limited(
         for metric, value, limit in measurements
         if limit is not None
     ]
+
+
+def check_downtime(figures: Figures, limit_ms: float, subject: str = "") -> MeasuredCheck:
+    """Check the longest downtime. An outage that never ended misses every limit."""
+    if not figures.payments:
+        return compare(Metric.DOWNTIME, None, limit_ms, subject)
+    if figures.downtime_ongoing:
+        reading = phrase("not_resumed", figures.longest_gap_ms)
+        return compare(Metric.DOWNTIME, None, limit_ms, subject, reading.en, reading)
+    return compare(Metric.DOWNTIME, figures.longest_gap_ms, limit_ms, subject)
 
 
 def limit_or_default(metric: Metric, given: float | None = None) -> float:

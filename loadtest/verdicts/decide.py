@@ -43,6 +43,7 @@ def allow_for_delay(
         met = {each.key: each.value for each in estimate.checks if each.status is Status.MET}
         for index, each in enumerate(decided):
             if each.status is Status.MISSED and each.metric in estimate.metrics and each.key in met:
+                # A ramp that delay stopped might have reached any rate.
                 value = None if met[each.key] == math.inf else met[each.key]
                 decided[index] = replace(each, status=Status.DELAYED, without_delay=value)
                 source = estimate.source

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from deploy.bilingual import BilingualText
 from loadtest.evidence.metrics import Figures
-from loadtest.evidence.payments import MAX_REFUSED_PERCENT
+from loadtest.evidence.payments import MAX_ERROR_PERCENT
 from loadtest.evidence.thresholds import bounded_downtime_ms
 
 _UNITS: Final = {
@@ -24,20 +24,10 @@ _UNITS: Final = {
     "_ratio": " x",
 }
 
-_STORED_REFUSALS: Final = ("same key: refused", "after the load, same key: refused")
-"""The keys under which figures before evidence format 7 count a timeout that was then refused."""
-
 
 def error_percent(figures: Figures) -> float:
-    """Return the percentage of requests that were refused, timed out or never sent.
-
-    A timeout counts however it was resolved later.
-    """
-    both = figures.failed_and_refused
-    if both is None:
-        both = sum(figures.unknown_resolved.get(label, 0) for label in _STORED_REFUSALS)
-    errors = figures.refused + figures.failed - both + figures.unsent
-    return 100.0 * errors / max(1, figures.slots)
+    """Return the percentage of requests that were errors (see `find_error`), or never sent."""
+    return figures.to_percent(figures.errors)
 
 
 def declined_percent(figures: Figures) -> float:
@@ -60,7 +50,7 @@ class Trait(enum.Flag):
     PROVEN = enum.auto()
     """A miss counts even if a drill never reached a steady load."""
     SCALED = enum.auto()
-    """With `scale = true`, its limit grows with the topology's timeouts."""
+    """In a built-in drill, its limit grows with the topology's timeouts."""
     BY_TYPE = enum.auto()
     """Its limit can apply to one type of request."""
     MAIN = enum.auto()
@@ -87,17 +77,14 @@ class Definition:
     limit_name: str = ""
     """The name of its limit in a drill file and, with hyphens, as an option of `kessai load`."""
     help: str = ""
-    load_field: str = ""
-    drill_field: str = ""
-    """The released fields of `LoadThresholds` and `Thresholds`, where they have another name."""
+    field: str = ""
+    """The field of `Thresholds` that holds its limit, if that is not its `limit_name`."""
     check_name: str = ""
     """Its released name in a load test's `checks` and JUnit file."""
     baseline_name: str = ""
     """The same for its comparison with a baseline. Without one, it is not compared."""
     row_name: str = ""
     """The released `what` of its row in a drill's verdict."""
-    first_format: int = 1
-    """The first evidence format that has it."""
 
 
 def _percentile(name: str, quantile: float, **details: Any) -> Definition:
@@ -156,7 +143,7 @@ class Metric(enum.StrEnum):
     P99 = _percentile(
         "p99",
         0.99,
-        drill_field="p99_ms",
+        field="p99_ms",
         check_name="p99 from the intended start",
         baseline_name="p99",
     )
@@ -168,7 +155,7 @@ class Metric(enum.StrEnum):
         read=attrgetter("longest_wait_ms"),
         limit_name="max_wait_ms",
         help="Threshold for the maximum latency of payments.",
-        drill_field="longest_wait_ms",
+        field="longest_wait_ms",
         check_name="max latency",
     )
     DOWNTIME = Definition(
@@ -179,8 +166,7 @@ class Metric(enum.StrEnum):
         read=bounded_downtime_ms,
         limit_name="max_downtime_ms",
         help="Threshold for the longest downtime.",
-        load_field="max_gap_ms",
-        drill_field="longest_gap_ms",
+        field="longest_gap_ms",
         check_name="downtime",
         baseline_name="downtime",
         row_name="time terminals could not settle",
@@ -191,8 +177,9 @@ class Metric(enum.StrEnum):
         "エラー率",
         Trait.RATE | Trait.SUFFERED | Trait.BY_TYPE,
         read=error_percent,
+        default_limit=MAX_ERROR_PERCENT,
         limit_name="max_error_percent",
-        help="Failed requests of any kind; replaces the defaults of the next four options.",
+        help="Requests that are refused, time out or are declined unasked.  [default: 1]",
         check_name="error rate",
         baseline_name="error rate",
     )
@@ -213,7 +200,7 @@ class Metric(enum.StrEnum):
         "refused requests",
         "エラー応答の件数",
         Trait.SUFFERED | Trait.BY_TYPE,
-        read=attrgetter("refused"),
+        read=lambda figures: figures.refused - figures.intended_refusals,
         limit_name="max_refused",
         help="Refused requests. Declines count only with --system.",
         check_name="refused",
@@ -225,10 +212,9 @@ class Metric(enum.StrEnum):
         "エラー応答",
         Trait.SUFFERED | Trait.BY_TYPE,
         read=attrgetter("refused_percent"),
-        default_limit=MAX_REFUSED_PERCENT,
         limit_name="max_refused_percent",
-        drill_field="refused_percent",
-        help="Refused requests as a percentage.  [default: 1, unless --max-refused is given]",
+        field="refused_percent",
+        help="Refused requests as a percentage.",
         check_name="refused",
         row_name="refused",
     )
@@ -250,7 +236,7 @@ class Metric(enum.StrEnum):
         Trait.SUFFERED | Trait.BY_TYPE,
         read=declined_percent,
         limit_name="max_declined_percent",
-        help="Declined payments.",
+        help="Declined payments. With this limit, a decline is no error.",
         check_name="declined",
         baseline_name="declined",
     )
@@ -259,9 +245,8 @@ class Metric(enum.StrEnum):
         "declined without an acquirer's decision",
         "カード会社の判定がない拒否",
         Trait.SUFFERED,
-        read=lambda figures: 100.0 * figures.undecided / max(1, figures.slots),
-        default_limit=MAX_REFUSED_PERCENT,
-        drill_field="undecided_percent",
+        read=lambda figures: figures.to_percent(figures.undecided - figures.intended_undecided),
+        field="undecided_percent",
         check_name="declined without an acquirer's decision",
         row_name="declined without an acquirer's decision",
     )
@@ -309,6 +294,7 @@ class Metric(enum.StrEnum):
         "final_outages",
         "serving after the load",
         "負荷後の稼働",
+        Trait.SUFFERED,
         check_name="serving after the load",
     )
     REPLAY_DIFFERENCE = Definition(
@@ -334,24 +320,22 @@ class Metric(enum.StrEnum):
         "growth of the median latency",
         "応答時間の中央値の増加",
         Trait.TIME,
-        first_format=11,
     )
     ELAPSED_PERCENT = Definition(
         "elapsed_percent",
         "time at this rate",
         "この負荷をかけた時間",
         Trait.MINIMUM,
-        first_format=11,
     )
 
-    # Only drills have these.
+    # A load test takes the limits of some of these with `--limit`.
     TIMEOUTS = Definition(
         "timeouts",
         "timeouts",
         "期限内に結果不明",
         Trait.TIME | Trait.SUFFERED,
         read=attrgetter("failed"),
-        drill_field="failed",
+        field="failed",
         row_name="results unknown at the deadline",
     )
     UNSERVED = Definition(
@@ -360,7 +344,7 @@ class Metric(enum.StrEnum):
         "処理されなかった取引",
         Trait.RATE | Trait.SUFFERED,
         read=attrgetter("unserved"),
-        drill_field="unserved",
+        field="unserved",
         row_name="payments not served",
     )
     BACKLOG = Definition(
@@ -368,16 +352,15 @@ class Metric(enum.StrEnum):
         "time to clear the backlog",
         "滞留の解消までの時間",
         Trait.TIME | Trait.SUFFERED | Trait.SCALED | Trait.MAIN,
-        drill_field="max_backlog_ms",
+        field="max_backlog_ms",
         check_name="time to clear the backlog",
-        first_format=10,
     )
     RESUMPTION = Definition(
         "resumption_ms",
         "recovery time after repair",
         "復旧から決済再開まで",
         Trait.TIME | Trait.SCALED,
-        drill_field="resumed_ms",
+        field="resumed_ms",
         row_name="from the repair to the next settlement",
     )
     SERVICES = Definition(
@@ -392,7 +375,7 @@ class Metric(enum.StrEnum):
         "longest gap between approvals",
         "カード承認の最長途絶",
         Trait.TIME | Trait.SUFFERED | Trait.SCALED,
-        drill_field="approval_gap_ms",
+        field="approval_gap_ms",
         row_name="longest gap between approvals",
     )
     HALTS = _named_by_row("halts", "unexplained halts", "原因不明のノード停止", Trait.PROVEN)
@@ -405,7 +388,6 @@ class Metric(enum.StrEnum):
         "declines for earlier payments",
         "作業前の決済に対する拒否",
         Trait.SUFFERED | Trait.MAIN | Trait.UNRELATED_TO_LATENCY,
-        first_format=10,
     )
     STEADY_P50 = _named_by_row(
         "steady_p50_ms", "steady-state p50", "定常時の応答時間 p50", Trait.TIME | Trait.SUFFERED
@@ -458,9 +440,8 @@ class Metric(enum.StrEnum):
     COMPLETED = Definition("completed", "load test", "負荷試験", check_name="load test")
     EVIDENCE = Definition("evidence", "evidence", "証跡", check_name="evidence")
     LEDGER_CHECK = Definition("ledger_check", "ledger check", "元帳照合", check_name="ledger check")
-    OUTSIDE_LIMIT = Definition(
-        "outside_limit", "limit of the run", "試験側の限界", check_name="limit of the run"
-    )
+    OUTSIDE_LIMIT = Definition("outside_limit", "limit of the run", "試験側の限界")
+    """Only load tests before evidence format 12 have this among their checks."""
 
 
 def metrics_with(traits: Trait) -> frozenset[Metric]:

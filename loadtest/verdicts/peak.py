@@ -10,7 +10,6 @@ from dataclasses import dataclass
 
 from loadtest.evidence.metrics import quantile_of_sorted
 from loadtest.evidence.requests import RequestRow
-from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.metrics import PERCENTILES, Metric
 
 
@@ -65,7 +64,7 @@ class PeakMeter:
             if row.is_payment and row.has_latency:
                 self._waits_ms.append(row.wait_ms)
 
-    def read(self, rules: Rules) -> LoadPeak:
+    def read(self) -> LoadPeak:
         """Return the figures of the requests that were added."""
         length_s = self._until_s - self._from_s
         unsent = min(self._unsent, max(0.0, self._planned - self._sent))
@@ -75,7 +74,6 @@ class PeakMeter:
         latency = {
             metric: round(quantile_of_sorted(self._waits_ms, share), 3)
             for metric, share in PERCENTILES.items()
-            if rules.has(metric)
         }
         return LoadPeak(
             from_s=round(self._from_s, 3),

@@ -17,7 +17,7 @@ from typing import Final
 
 from loadtest.client.history import History, Result
 from loadtest.evidence.metrics import Figures, quantile, quantile_of_sorted, tally
-from loadtest.evidence.payments import MAX_REFUSED_PERCENT
+from loadtest.evidence.payments import MAX_ERROR_PERCENT
 from loadtest.evidence.requests import RequestRow, sort_by_wait
 from loadtest.verdicts.capacity import MAX_MEDIAN_GROWTH_MS_PER_S, count_required
 from loadtest.verdicts.checks import MeasuredCheck, Status, compare
@@ -59,7 +59,7 @@ class JudgedPeriod:
     """The figures and checks of the requests that were due in a period.
 
     `served_per_s` counts the responses that arrived meanwhile, whenever they were due.
-    `error_percent` is the share of the sent requests that were never served. `latency` has every
+    `error_percent` is the share of errors among the sent requests. `latency` has every
     percentile of the served ones, and is empty if there were none.
     """
 
@@ -87,7 +87,7 @@ def complete_limits(given: Mapping[Metric, float], default_p99_ms: float) -> dic
     """
     defaults = {
         Metric.P99: default_p99_ms,
-        Metric.ERROR_PERCENT: given.get(Metric.REFUSED_PERCENT, MAX_REFUSED_PERCENT),
+        Metric.ERROR_PERCENT: given.get(Metric.REFUSED_PERCENT, MAX_ERROR_PERCENT),
     }
     return defaults | {metric: limit for metric, limit in given.items() if metric in PERIOD_METRICS}
 
@@ -134,7 +134,7 @@ def judge_periods(
         offered = counts.sent if period.offered_per_s is None else period.offered_per_s * ran_s
         checks = [
             _check_elapsed(period, until_ms),
-            check_served(len(counts.latencies_ms), offered),
+            check_served(len(counts.latencies_ms) + counts.intended_refusals, offered),
             _check_growth(counts.latencies_ms, ran_s),
         ]
         for metric in Metric:
@@ -177,13 +177,18 @@ class _PeriodCounts:
     """`latencies_ms` are those of the served requests, in the order in which they were due."""
 
     sent: int = 0
+    errors: int = 0
     refused: int = 0
+    intended_refusals: int = 0
     longest_ms: float = 0.0
     latencies_ms: list[float] = field(default_factory=list)
 
     def add(self, row: RequestRow) -> None:
         self.sent += 1
-        if row.is_refused:
+        self.errors += row.is_error
+        if row.is_intended_refusal:
+            self.intended_refusals += 1
+        elif row.is_refused:
             self.refused += 1
         elif row.is_new:  # also if it timed out, since its customer waited that long
             self.longest_ms = max(self.longest_ms, row.wait_ms)
@@ -201,7 +206,7 @@ class _PeriodCounts:
         if not self.sent:
             return {}
         values = {
-            Metric.ERROR_PERCENT: 100 * (self.sent - len(self.latencies_ms)) / self.sent,
+            Metric.ERROR_PERCENT: 100 * self.errors / self.sent,
             Metric.REFUSED: self.refused,
             Metric.REFUSED_PERCENT: 100 * self.refused / self.sent,
         }

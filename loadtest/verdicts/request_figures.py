@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache
 from operator import attrgetter, itemgetter
 from typing import Final, TypeVar
@@ -13,7 +13,6 @@ from typing import Final, TypeVar
 from loadtest.client.history import History, once_per_history
 from loadtest.evidence.metrics import Figures, quantile_rank
 from loadtest.evidence.requests import RequestRow, sort_by_wait
-from loadtest.verdicts.formats import Rules, rules_of
 from loadtest.verdicts.metrics import LATENCIES, PERCENTILES, Metric
 from loadtest.verdicts.peak import PeakMeter
 
@@ -25,7 +24,7 @@ _Key = TypeVar("_Key", bound=Hashable)
 class RequestFigures:
     """What became of some requests. `latency` is empty if none of them completed.
 
-    `errors` were refused or timed out, even if a retry succeeded later. `served_per_s` counts the
+    `errors` are those of `find_error`, and include the `refused`. `served_per_s` counts the
     responses that arrived while the load ran. `declined` is a part of `answered`. Evidence before
     format 11 has neither.
     """
@@ -91,7 +90,6 @@ class _Counts:
 def measure_by_type(
     history: History,
     figures: Figures,
-    rules: Rules,
     steady_ms: float | None = None,
     name_groups: Callable[[str], Sequence[str]] = lambda name: [name],
 ) -> ByType:
@@ -101,11 +99,7 @@ def measure_by_type(
     """
     rows = sort_by_wait(history, figures.began_ms)
     from_ms = figures.began_ms if steady_ms is None else steady_ms
-    percentiles = filter(rules.has, PERCENTILES)
-    by_type = measure_groups(rows, from_ms, figures.stopped_ms, percentiles, name_groups)
-    if rules.has_peak_and_declines:
-        return by_type
-    return {name: replace(each, answered=None, declined=None) for name, each in by_type.items()}
+    return measure_groups(rows, from_ms, figures.stopped_ms, PERCENTILES, name_groups)
 
 
 def measure_groups(
@@ -149,15 +143,14 @@ def measure_groups(
 
 def _count(counts: _Counts, row: RequestRow, from_ms: float, stopped_ms: float) -> None:
     counts.requests += 1
-    if row.is_error:
-        counts.errors += 1
-        counts.refused += row.is_refused
-        counts.unknown += row.is_unknown
+    counts.errors += row.is_error
+    counts.refused += row.is_refused and not row.is_intended_refusal
+    counts.unknown += row.is_unknown
     if row.is_answered or row.is_declined:
         counts.answered += 1
         counts.declined += row.is_declined
     if row.is_undecided:
-        counts.undecided += 1
+        counts.undecided += row.is_error
     elif row.is_answered and from_ms <= row.due_ms + row.wait_ms <= stopped_ms:
         counts.served += 1
     if row.due_ms >= from_ms:
@@ -168,24 +161,19 @@ def _count(counts: _Counts, row: RequestRow, from_ms: float, stopped_ms: float) 
             counts.has_completion |= row.is_answered
 
 
-def add_up(by_type: ByType, figures: Figures, rules: Rules) -> RequestFigures:
-    """Return the total of a load test, with the unsent requests and the latency of its payments."""
+def add_up(by_type: ByType, figures: Figures) -> RequestFigures:
+    """Return the total of a run, with the unsent requests and the latency of its payments."""
     parts = by_type.values()
-    latency = {metric: metric.read(figures) or 0.0 for metric in LATENCIES if rules.has(metric)}
-    total = RequestFigures(
+    latency = {metric: metric.read(figures) or 0.0 for metric in LATENCIES}
+    return RequestFigures(
         requests=figures.slots,
         errors=sum(part.errors for part in parts) + figures.unsent,
-        refused=figures.refused,
+        refused=figures.refused - figures.intended_refusals,
         unknown=figures.unknown_at_end,
-        undecided=figures.undecided,
+        undecided=figures.undecided - figures.intended_undecided,
         offered_per_s=_to_rate(figures.slots, figures.stopped_ms - figures.began_ms),
         served_per_s=math.fsum(part.served_per_s for part in parts),
         latency=latency if figures.payments else {},
-    )
-    if not rules.has_peak_and_declines:
-        return total
-    return replace(
-        total,
         answered=sum(part.answered or 0 for part in parts),
         declined=sum(part.declined or 0 for part in parts),
     )
@@ -201,7 +189,7 @@ def sum_rates(by_type: ByType, figures: Figures) -> tuple[float, float]:
 
 
 def measure_over_time(
-    history: History, figures: Figures, rules: Rules, peak: PeakMeter | None = None
+    history: History, figures: Figures, peak: PeakMeter | None = None
 ) -> tuple[LoadInterval, ...]:
     """Divide a load into equal intervals of about a second or more, and measure each.
 
@@ -222,7 +210,7 @@ def measure_over_time(
             errors[due_ms // interval_ms] += 1
         if row.is_answered and not row.is_undecided:
             served[(due_ms + row.wait_ms) // interval_ms] += 1
-    percentiles = _measure_latencies(history, began_ms, interval_ms, rules.evidence_format)
+    percentiles = _measure_latencies(history, began_ms, interval_ms)
     return tuple(
         LoadInterval(
             from_s=round(number * interval_ms / 1000, 3),
@@ -236,12 +224,12 @@ def measure_over_time(
     )
 
 
-def list_p99s_over_time(history: History, figures: Figures, rules: Rules) -> list[float]:
+def list_p99s_over_time(history: History, figures: Figures) -> list[float]:
     """Return the p99 latency of each interval of `measure_over_time` that has one."""
     if figures.stopped_ms <= figures.began_ms:
         return []
     count, interval_ms = _divide_load(figures)
-    latencies = _measure_latencies(history, figures.began_ms, interval_ms, rules.evidence_format)
+    latencies = _measure_latencies(history, figures.began_ms, interval_ms)
     return [latencies[number][Metric.P99] for number in range(count) if latencies[number]]
 
 
@@ -254,10 +242,9 @@ def _divide_load(figures: Figures) -> tuple[int, float]:
 
 @once_per_history
 def _measure_latencies(
-    history: History, began_ms: float, interval_ms: float, evidence_format: int
+    history: History, began_ms: float, interval_ms: float
 ) -> defaultdict[float, dict[Metric, float]]:
-    metrics = filter(rules_of(evidence_format).has, PERCENTILES)
-    return measure_intervals(history, began_ms, interval_ms, metrics)
+    return measure_intervals(history, began_ms, interval_ms, PERCENTILES)
 
 
 def measure_intervals(

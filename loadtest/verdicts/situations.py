@@ -183,13 +183,9 @@ class _Case:
 
 
 def judge_situations(
-    planned: Sequence[Situation], evidence: Evidence, *, has_faults: bool, system: SystemFile | None
+    planned: Sequence[Situation], evidence: Evidence, *, has_faults: bool, system: SystemFile
 ) -> tuple[SituationResult, ...]:
-    """Return a result for each planned situation; none if the charges are unknown.
-
-    Without the `system`, the rules are those of evidence format 8: a retry needs no answer, and
-    ordinary payments have no row.
-    """
+    """Return a result for each planned situation; none if the charges are unknown."""
     if not planned or evidence.charges is None or evidence.charges.listing.problem:
         return ()
     balances = {each.id: each for each in evidence.charges.compare(evidence.history).balances}
@@ -197,14 +193,14 @@ def judge_situations(
     listing = evidence.charges.listing
     confirmed = listing.repeated.keys() - set(listing.unconfirmed)
     for case in _list_cases(evidence):
-        case.is_unconfirmed = system is not None and any(
+        case.is_unconfirmed = any(
             to_id(intent.request) not in confirmed
             for intent, last in case.calls
             if last and lacks_answer(intent.request, last, system)
         )
         case.balances = [balances[id_] for id_ in case.ids]
         case.is_wrong = _is_wrong(case, has_faults=has_faults)
-        if system and not has_faults and (ordinary := _find_ordinary(case)):
+        if not has_faults and (ordinary := _find_ordinary(case)):
             by_situation[Situation.ORDINARY].append(ordinary)
         has_timed_out = any(call.answer == "timeout" for call in case.list_sent(case.ids[-1])[:1])
         if case.is_wrong and has_timed_out and _AFTER_TIMEOUT.get(case.situation) in planned:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from deploy.bilingual import BilingualText, same
 from loadtest.checkers import Finding, Harm, count_harm, harm_of
 from loadtest.evidence.charges import Listing
+from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import (
     BLOCKING_REMEDY,
     QUEUEING_REMEDY,
@@ -58,6 +60,24 @@ _CHECKER_LABELS: Final = {
     ),
 }
 """JSON and JUnit keep a checker's own name."""
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """A check as a load test's JSON and JUnit file have it."""
+
+    ruling: Ruling
+    text: str
+
+    @property
+    def name(self) -> str:
+        """Return the check's label, such as "p99", without the measured value."""
+        return self.text.partition(": ")[0]
+
+
+def display(measured: MeasuredCheck) -> Check:
+    """Return a check as a load test's JSON and JUnit file have it."""
+    return Check(measured.status.ruling, describe_check(measured))
 
 
 def format_value(metric: Metric, value: float | None) -> str:

@@ -20,8 +20,7 @@ from loadtest.client.request import Call, Type
 from loadtest.client.services import OFFERED, Service
 from loadtest.evidence.metrics import Figures
 from loadtest.verdicts.checks import MeasuredCheck, compare
-from loadtest.verdicts.formats import Rules
-from loadtest.verdicts.metrics import SHARED_LIMITS, Metric, Trait
+from loadtest.verdicts.metrics import SHARED_LIMITS, Trait
 from loadtest.verdicts.request_figures import ByType, measure_by_type
 from loadtest.verdicts.words import phrase
 from node.ledger.services import PAIRS
@@ -99,13 +98,12 @@ def measure_limited_types(
     history: History,
     figures: Figures,
     limits: TypeLimits | None,
-    rules: Rules,
     steady_ms: float | None = None,
 ) -> ByType:
     """Measure the requests of each selector together. One that covers none is left out."""
     if not limits:
         return {}
-    return measure_by_type(history, figures, rules, steady_ms, partial(list_selectors, limits))
+    return measure_by_type(history, figures, steady_ms, partial(list_selectors, limits))
 
 
 def check_types(measured: ByType, limits: TypeLimits | None) -> Iterator[MeasuredCheck]:
@@ -113,9 +111,6 @@ def check_types(measured: ByType, limits: TypeLimits | None) -> Iterator[Measure
     for selector, named in (limits or {}).items():
         figures = measured.get(selector)
         own = {SHARED_LIMITS[name]: limit for name, limit in named.items()}
-        if figures and figures.undecided and Metric.ERROR_PERCENT in own:
-            # As for the whole run: they are errors, although the ledger stores them as declines.
-            own[Metric.UNDECIDED_PERCENT] = own[Metric.ERROR_PERCENT]
         for metric, limit in own.items():
             value = figures.read(metric) if figures else None
             if value is None:

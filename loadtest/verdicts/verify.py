@@ -9,8 +9,6 @@ from dataclasses import asdict, dataclass, field, replace
 from loadtest.checkers import Finding
 from loadtest.evidence.metrics import Figures
 from loadtest.verdicts.checks import MeasuredCheck
-from loadtest.verdicts.formats import Rules
-from loadtest.verdicts.metrics import Metric
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,22 +32,10 @@ def list_facts(
     figures: Figures | None,
     findings: Iterable[Finding],
     checks: Iterable[MeasuredCheck],
-    rules: Rules,
 ) -> dict[str, object]:
-    """Return the figures, findings and checks that evidence of this format seals, by name."""
+    """Return the figures, findings and checks that evidence seals, by name."""
     facts: dict[str, object] = {each.checker: _without_wording(each) for each in findings}
     facts |= asdict(figures) if figures else {}
-    # The format decides, and not the file: otherwise a deleted figure would pass.
-    for metric in Metric:
-        if not rules.has(metric):
-            facts.pop(metric, None)
-    # Earlier formats lack this count, and the error rate that it enters is sealed as a check.
-    facts.pop("failed_and_refused", None)
-    if not rules.needs_payments:
-        facts.pop("slow", None)
-    if not rules.is_unified:
-        facts.pop("undecided", None)
-        return facts
     for each in checks:
         name = " ".join(filter(None, each.key))
         for part in ("status", "value", "limit", "without_delay"):

@@ -291,5 +291,6 @@ class RecordedCall:
             stages=self.attempt.stages,
             lag_ms=round(100 * lag_ms((now_ms - self._sent_ms) / 1000.0)) / 100 if lag_ms else 0.0,
             exchange=self.attempt.exchange,
+            reason=self.attempt.reason if result is Result.REFUSED else "",
         )
         self._context.record(self.last)

@@ -117,7 +117,7 @@ class ResultRecord(
     """The result of a call, or UNKNOWN if its deadline has passed.
 
     A late response adds a second record, with `resolved` set. `code` is a refusal's gRPC status,
-    or `ARCHIVED`.
+    or `ARCHIVED`. `reason` is the node's reason for a refusal, such as `SERVICE_RESTRICTED`.
     `attempts` does not include `hedges`. `retry_ms` is the time from the first attempt to the one
     that got this result, and `stages` are those that the node reported for that one.
     A load generator sets `lag_ms` to its event loop's longest lag since the first attempt.
@@ -140,3 +140,4 @@ class ResultRecord(
     stages: NodeStages | None = None
     lag_ms: float = 0.0
     exchange: Exchange | None = None
+    reason: str = ""

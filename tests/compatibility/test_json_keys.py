@@ -17,8 +17,8 @@ from loadtest.bench.rounds import Results
 from loadtest.cli.drill.execution import runs_as_json
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict import record
+from loadtest.drills.verdict.result import RunResult
 from loadtest.evidence import bundle
-from loadtest.gate.result import LoadResult
 from loadtest.runs.seal import VERDICT
 from tests.compatibility.command_line import kessai
 from tests.compatibility.releases import RELEASES, lines, unpack
@@ -79,7 +79,7 @@ def own_system_output(folder):
     """Return the JSON output of a drill and a load test of a user's own system."""
     evidence = record.read(folder / "own-lost")
     run = DrillResult(evidence.verdict, evidence.folder)
-    load = bundle.read_json(folder / "own-load" / VERDICT, LoadResult)
+    load = bundle.read_json(folder / "own-load" / VERDICT, RunResult)
     return {
         "drill run --system": runs_as_json(evidence.drill, [run], run.verdict.ruling),
         "load --system": msgspec.json.encode(load),

@@ -14,12 +14,14 @@ from loadtest.client.history import Header, Intent, Mark, Reply, Result, ResultR
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.drills.definition.drill import from_plain
-from loadtest.drills.verdict.evaluation import evaluate_evidence
+from loadtest.drills.verdict.baseline import Workload
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.evaluation import evaluate_folder, evaluate_run, prepare_run
+from loadtest.drills.verdict.record import seal_load_test
 from loadtest.drills.verdict.summary import summarise_events
 from loadtest.evidence import bundle, events
 from loadtest.evidence.ledger import Evidence
-from loadtest.gate.baseline import Workload
-from loadtest.gate.result import HISTORY, Criteria, evaluate, seal
+from loadtest.gate.unfinished import HISTORY
 from loadtest.load.schedule import Profile
 from loadtest.reports.load_plots import save_plots
 from loadtest.verdicts.checks import Status
@@ -136,9 +138,9 @@ def parse_options(*options):
 def judge_load(folder, requests, *options, extra=(), **criteria):
     """Seal a load test in the folder, and return its result."""
     write_history(folder, requests, extra)
-    wanted = replace(Criteria(WORKLOAD, STEADY, parse_options(*options)), **criteria)
-    result = evaluate(folder, wanted, save_plots=save_plots)
-    seal(folder, wanted, result, MANIFEST)
+    wanted = replace(Criteria(WORKLOAD, STEADY, parse_options(*options), verify=False), **criteria)
+    result = evaluate_folder(folder, wanted, is_sealing=True, save_plots=save_plots)
+    seal_load_test(folder, wanted, result, MANIFEST)
     return result
 
 
@@ -153,7 +155,7 @@ def judge_drill(requests, thresholds="", *, extra=(), logged=NO_FAULT):
     evidence = Evidence(gathered(list_lines(requests, extra)), (), ())
     limits = parse_drill(thresholds).thresholds
     with patch("loadtest.drills.verdict.measurement.run_checkers", return_value=_FINDINGS):
-        return evaluate_evidence(limits, summarise_events(logged), evidence, logged=logged)
+        return evaluate_run(prepare_run(limits, summarise_events(logged), evidence, logged))
 
 
 def list_misses(result):

@@ -109,18 +109,10 @@ def run_batch(
         as_json,
         {"ruling": ruling, "drills": results},
         "",
-        *map(_summary_line, results),
+        *(f"{result['ruling'].upper():13} {result['drill']}" for result in results),
         f"{rulings.count('pass')} of {len(results)} passed" + (f"; wrote {junit}" if junit else ""),
     )
     return EXIT_CODES[ruling]
-
-
-def _summary_line(result: Mapping[str, Any]) -> str:
-    """Format a drill's ruling and name, with its lowest rate if that was reduced."""
-    line = f"{result['ruling'].upper():13} {result['drill']}"
-    runs = result.get("runs", ())
-    rates = [run["course"]["fit"]["played"] for run in runs if run.get("rate_reduced")]
-    return f"{line} (load reduced to {min(rates):,.0f} requests/s)" if rates else line
 
 
 def in_child_process(options: Sequence[str]) -> Callable[[str], dict[str, Any]]:

@@ -17,17 +17,15 @@ from loadtest.cli.drill.execution import run_and_print, runs_as_json, with_load
 from loadtest.cli.drill.exit_status import DrillCommand
 from loadtest.cli.drill.options import PagePath, seed_option
 from loadtest.cli.drill.traffic import TrafficFiles, file_options
-from loadtest.cli.load_options import shared_limit_options, strict_option
+from loadtest.cli.load_options import shared_limit_options, strict_option, to_thresholds
 from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import verbose_option
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.drills.control.capacity import MAX_NODE_CPU, MIN_NODE_CPU, terminals_for_capacity
 from loadtest.drills.definition.drill import Drill, find
-from loadtest.drills.definition.thresholds import Thresholds, lift_refusal_default
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.steps.load import MeasureCapacity
 from loadtest.drills.verdict import record
-from loadtest.load.verdict import LoadThresholds, list_given_limits
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
@@ -90,11 +88,10 @@ def capacity(
     """
     console = plain_console(stderr=as_json)
     mix, peak = files.for_capacity(peak)
-    # Not an exact rate: a system that cannot carry the peak is measured, and fails.
     terminals = terminals_for_capacity(peak)
     planned = with_load(find("capacity", topology), rate=peak, terminals=terminals, mix=mix)
     planned = msgspec.structs.replace(
-        _with_node_cpu(planned, node_cpu), thresholds=_to_thresholds(LoadThresholds(**limits))
+        _with_node_cpu(planned, node_cpu), thresholds=to_thresholds(**limits, at_peak=True)
     )
     if len(find_topology(planned.topology).sites) == 1:
         console.print(f"{planned.topology} has one site, so the loss of a site is not measured.")
@@ -106,14 +103,6 @@ def capacity(
     if as_json:
         click.echo(runs_as_json(planned, [result], result.verdict.ruling))
     sys.exit(EXIT_CODES[result.verdict.ruling])
-
-
-def _to_thresholds(limits: LoadThresholds) -> Thresholds:
-    """Return a load test's limits as those of a drill, for the peaks that it holds."""
-    given = list_given_limits(limits)
-    table: dict[str, object] = {metric.definition.limit_name: given[metric] for metric in given}
-    table |= {"by_type": limits.by_type, "strict": limits.strict, "at_peak": True}
-    return msgspec.convert(lift_refusal_default(table), Thresholds)
 
 
 def _with_node_cpu(drill: Drill, node_cpu: float | None) -> Drill:

@@ -71,7 +71,7 @@ def compare_systems(
         switch_left_out = str(problem)
     kind = Kind.NETNS if namespaces.inside() else Kind.PROCESSES
     command = shlex.join(["kessai", *sys.argv[1:]])
-    options = RunOptions(seed, STATE / "evidence", command, fitted=True, exact=rate is not None)
+    options = RunOptions(seed, STATE / "evidence", command)
     rate = rate or DEMO_RATE
     _print_paragraph(console, filled("demo_about", len(scenarios), rate), word("demo_duration"))
     measured = []

@@ -11,7 +11,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -38,19 +38,20 @@ from loadtest.cli.load_targets import ClusterTarget
 from loadtest.cli.output import explain, is_explaining, load_verdict_lines
 from loadtest.cli.watch import start_console
 from loadtest.client.request import JST
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.result import RunResult, to_load_document
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.cluster_events import CLUSTER_EVENTS, ClusterEvents
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.criteria import Criteria
 from loadtest.gate.health import observe
-from loadtest.gate.result import LoadResult
 from loadtest.gate.run import run_load_test
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress
 from loadtest.load.schedule import CATALOGUE, MAX_TERMINALS
-from loadtest.load.verdict import LoadThresholds
 from loadtest.reports import load_test
+from loadtest.reports.load_parts import label_leader_changes
 from loadtest.reports.load_plots import save_plots
 from loadtest.reports.words import filled, word
 from loadtest.runs.folders import create_evidence_folder, link_cluster, reserve_cluster_folder
@@ -198,7 +199,7 @@ class _Session(ClusterTarget):
         observe(self.cluster, _ALARMS_CLEAR_S)
 
 
-def _run_load(session: _Session, rate: float | None, seed: int) -> tuple[Path, LoadResult]:
+def _run_load(session: _Session, rate: float | None, seed: int) -> tuple[Path, RunResult]:
     """Run the load test, and return its evidence folder and its result."""
     # With a terminal for each request in a second, customers seldom queue behind one another.
     terminals = min(MAX_TERMINALS, math.ceil(max(rate or 0.0, _LIGHT_RATE)))
@@ -212,9 +213,7 @@ def _run_load(session: _Session, rate: float | None, seed: int) -> tuple[Path, L
     criteria = Criteria(
         traffic.workload,
         profile,
-        LoadThresholds(),
-        exact_rate=rate is not None,
-        verify=True,
+        Thresholds(),
         is_live_demo=True,
         target=session.cluster.topology.cluster,
     )
@@ -227,7 +226,7 @@ def _run_load(session: _Session, rate: float | None, seed: int) -> tuple[Path, L
     return folder, run_load_test(plan, criteria, session, reporter, (), save_plots, session.attend)
 
 
-def _conclude(folder: Path, result: LoadResult, log: _Log, *, as_json: bool) -> None:
+def _conclude(folder: Path, result: RunResult, log: _Log, *, as_json: bool) -> None:
     """Write the report, and print the changes of leader and the verdict."""
     report = load_test.read(folder)
     now = datetime.datetime.now(JST)
@@ -235,11 +234,14 @@ def _conclude(folder: Path, result: LoadResult, log: _Log, *, as_json: bool) -> 
     load_test.write(report, page)
     lines = []
     if result.outage_account is None:  # otherwise the verdict's lines tell the outages
-        lines += ["", *(tr(*label) for _, label in load_test.label_leader_changes(report))]
+        lines += [
+            "",
+            *(tr(*label) for _, label in label_leader_changes(result, report.leader_changes)),
+        ]
     if is_explaining():
         lines.append(explain(result, tr))
     next_step = tr(*filled("live_report", page))
     log("\n".join([*lines, "", *load_verdict_lines(result, next_step=next_step)]))
     if as_json:
         paths = {"evidence": str(folder), "report": str(page)}
-        print_json({**asdict(result), **paths, "leader_changes": report.leader_changes})
+        print_json({**to_load_document(result), **paths, "leader_changes": report.leader_changes})

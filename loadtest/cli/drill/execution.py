@@ -55,7 +55,6 @@ def runs_as_json(
                 **msgspec.to_builtins(each.verdict),
                 "broken": each.verdict.course.broken,
                 "unplayed": each.verdict.course.unplayed,
-                "rate_reduced": each.verdict.course.reduction is not None,
                 "evidence": str(each.folder.resolve()),
             }
             for each in results
@@ -120,14 +119,12 @@ def run_and_print(
     If `blind`, its steps and messages are shown only when it has ended. If `inspectable`, other
     commands can select a temporary cluster by its folder's name.
     """
-    exact = rate is not None and not traffic  # with a rate table, it scaled the table
-    if exact:
+    if not traffic:  # with a rate table, the rate has scaled the table
         drill = with_load(drill, rate=rate)
     wanted = RunOptions(
         seed,
         STATE / "evidence",
         shlex.join(["kessai", *sys.argv[1:]]),
-        exact=exact,
         traffic=traffic,
     )
     evidence = wanted.evidence

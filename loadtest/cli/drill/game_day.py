@@ -37,6 +37,7 @@ from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.cli.watch import keep_open, start_live_page, watch_option
 from loadtest.drills.attached.preflight import require_supported
 from loadtest.drills.definition.drill import Drill, Load, load
+from loadtest.drills.definition.scaling import scale_thresholds
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.machine import WrongClock
 from loadtest.drills.faults.network import Cut
@@ -134,6 +135,7 @@ def random_(
         on=None if hosts else kind,
         load=Load(rate or _DEFAULT_RATE),
     )
+    generated = scale_thresholds(generated, cluster)  # the limits in a file apply as written
     path = out or _default_path(generated, seed)
     save_drill(make_strict(generated) if strict else generated, path)
     drill = load(path)  # run exactly what a replay will read

@@ -138,10 +138,7 @@ def _describe_load(drill: Drill, rate: float | None, traffic: FileTraffic | None
         return f"at {drill.load.rate:g} requests/s, plus {traffic}"
     if any(isinstance(step, MeasureCapacity) for step in drill.steps):
         return "raising the load until the cluster saturates"
-    if rate:
-        return f"at {rate:g} requests/s"
-    top = drill.load.rate * max(drill.max_rate_multiple, drill.load.headroom)
-    return f"at up to {drill.load.rate:g} requests/s, after a calibration up to {top:g}"
+    return f"at {rate or drill.load.rate:g} requests/s"
 
 
 def _hosts_of(topology: Topology) -> SshCluster:

@@ -16,8 +16,7 @@ from loadtest.reports.own_files import find_foreign_file
 rate_option = click.option(
     "--rate",
     type=params.Number(min=0, min_open=True),
-    help="Requests per second; the result is inconclusive if this is not reached. "
-    "By default the load is fitted to this machine.",
+    help="Requests per second, instead of the drill's own. The rate must be reached.",
 )
 repeat_option = click.option(
     "--repeat",

@@ -16,7 +16,7 @@ from typing import Final
 
 from deploy.clusters.clock import Clock
 from loadtest.drills.control.load_control import LoadControl
-from loadtest.evidence.payments import MAX_REFUSED_PERCENT, SLOW_MS
+from loadtest.evidence.payments import MAX_ERROR_PERCENT, SLOW_MS
 from loadtest.evidence.saturation import USED_SHARE, Bottleneck, HeldPeak, Saturation
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import MAX_TERMINALS
@@ -126,7 +126,7 @@ def _explain_errors(seconds: Sequence[Progress]) -> Bottleneck | None:
     refused = sum(second.refused for second in seconds)
     undecided = sum(second.undecided for second in seconds)
     requests = refused + undecided + sum(second.rate for second in seconds)
-    if 100 * (refused + undecided) <= MAX_REFUSED_PERCENT * requests:
+    if 100 * (refused + undecided) <= MAX_ERROR_PERCENT * requests:
         return None
     return Bottleneck.ACQUIRER if undecided > refused else Bottleneck.REFUSALS
 

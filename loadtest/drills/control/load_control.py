@@ -1,6 +1,6 @@
-"""Controls a drill's load: fits it to the machine, sets the rate and detects a steady state.
+"""Controls a drill's load: sets the rate, and detects a steady state and an outage.
 
-With `--rate N`, the rate is reached after two consecutive seconds with 95% of N, allowing for
+A rate of N is reached after two consecutive seconds with 95% of N, allowing for
 random arrivals, and a median latency of at most 1 s.
 """
 
@@ -14,40 +14,28 @@ from contextlib import contextmanager
 from typing import Final, Protocol
 
 from deploy.clusters.clock import Clock
-from loadtest.client.history import MachineSample
 from loadtest.client.request import following
-from loadtest.evidence.events import EventLog, LoadFitted, Steady
-from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS
-from loadtest.evidence.usage import WORKING_SHARE
+from loadtest.evidence.events import EventLog, Healed, Injected, LoadFitted, Steady
+from loadtest.evidence.metrics import SLOW_MS
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import PAUSED
-from loadtest.runs.watch import DrillFailed, MachineTooSlow, WaitTimeout
+from loadtest.runs.watch import DrillFailed, WaitTimeout
 
 STEADY_SHARE: Final = 0.8
 """A steady state is two consecutive seconds at this share of the rate, without a backlog."""
 
-DEFAULT_MIN_RATE: Final = 20.0
-"""Default for the lowest rate, in requests/s, to which a drill's load may be reduced."""
-
 _EXACT_SHARE: Final = 0.95
-"""Replaces `STEADY_SHARE` when checking that a rate chosen by the user is reached."""
+"""Replaces `STEADY_SHARE` when checking that the drill's rate is reached."""
 
-_MIN_HEADROOM: Final = 2.0
-"""At its minimum rate, a drill may use half of the measured capacity."""
+_FLOWING_SHARE: Final = 0.25
+"""Payments flow at this share of the rate. Fewer responses may all be to inquiries."""
 
-_REMEASURE_BELOW: Final = 120.0
-"""A capacity below this is measured again, because cold connections may have lowered it."""
+_PAST_LIMIT_MS: Final = 1000.0
+"""Progress comes in whole seconds, so an outage may have begun this much later than it seems."""
 
-HEADROOM: Final = 3.0
-"""Default ratio of capacity to load. The reserve is for recovery and for the backlog."""
-
-_RAMP_S: Final = 6.0
-_BAD_SECONDS: Final = 2  # a single one may be a hiccup
 _CAUGHT_UP_MS: Final = 2000.0
 _POLL_INTERVAL_S: Final = 0.05
 _TO_BEGIN_S: Final = 20.0
-_TO_SETTLE_S: Final = 10.0
-"""How long a rate may take to become a steady state before a lower one is tried."""
 
 
 class Load(Protocol):
@@ -67,20 +55,22 @@ class Load(Protocol):
 
 
 class LoadControl:
-    """Fits a generator's rate to the machine, and waits for steady states.
+    """Sets a generator's rate, and waits for steady states.
 
-    `rate`: the target in requests/s. `greatest`: the drill's highest multiple of it. `fitted`: skip
-    the capacity measurement. `exact`: never reduce the rate. `min_rate`: never reduce it below
-    this. The attribute `first` is the starting rate. `added` describes a second generator's load.
+    `requested_rate`: the drill's rate in requests/s. `base_rate`: that outside the peaks which a
+    capacity test holds, and by default the same. `added` describes a second generator's load.
     `counts_refusals`: whether the target now refuses some requests by design.
     """
 
     generator: Load
     added = ""
-    rate_remedy = "lower --rate, or omit it to fit the load to this machine"
+    rate_remedy = "lower --rate or `load.rate`, or use a faster machine"
 
     is_rate_required = True
     """False if the drill has a result at whatever rate its target answers."""
+
+    find_partial_outage_ms: Callable[[], float | None] | None = None
+    """Returns since when some customers have been unable to pay, although others can."""
 
     def __init__(
         self,
@@ -90,38 +80,35 @@ class LoadControl:
         business_date: int,
         log: EventLog,
         *,
-        greatest: float = 1.0,
-        fitted: bool = False,
-        exact: bool = False,
-        min_rate: float = DEFAULT_MIN_RATE,
+        base_rate: float | None = None,
+        downtime_limit_ms: float | None = None,
         counts_refusals: Callable[[], bool] = lambda: False,
     ) -> None:
         self._clock = clock
         self._counts_refusals = counts_refusals
         self.business_date = business_date
         self.requested_rate = rate
-        self.first = rate if fitted else min(DEFAULT_MIN_RATE, rate)
-        self._fitted = fitted
-        self._exact = exact
-        self._min_rate = min(min_rate, rate)
-        self._headroom = max(HEADROOM, greatest)
-        self._fitted_rate = rate
-        self._rate = rate
+        self.base_rate = self._rate = base_rate or rate
+        self._downtime_limit_ms = downtime_limit_ms
         self.terminals = terminals
         self._log = log
         self._lock = threading.Lock()
         self._recent: deque[Progress] = deque(maxlen=3)
-        self._machine: MachineSample | None = None
+        self._fault_ms = self._flowing_ms = self._reported_ms = -math.inf
         self._lagged_ms = -math.inf
 
     def record_progress(self, progress: Progress) -> None:
         """Record one second of progress. Called on the generator's thread."""
         with self._lock:
             self._recent.append(progress)
+        now_ms = self._clock.now_ms()
+        if progress.rate + progress.undecided >= _FLOWING_SHARE * self._rate:
+            self._flowing_ms = now_ms
+        self._reported_ms = now_ms
 
-    def record_machine(self, sample: MachineSample) -> None:
-        """Record one second of the machine's processor time. Called on the sampler's thread."""
-        self._machine = sample
+    def mark_fault(self) -> None:
+        """Note that a fault is now in effect."""
+        self._fault_ms = self._clock.now_ms()
 
     def mark_added_load_lagging(self) -> None:
         """Note the current time as the last at which the traffic file's requests were slow.
@@ -134,7 +121,7 @@ class LoadControl:
 
     def change_rate(self, times: float) -> float:
         """Set the request rate to `times` the drill's base rate, and return it in requests/s."""
-        self._set_rate(self._fitted_rate * times)
+        self._set_rate(self.base_rate * times)
         return self._rate
 
     @contextmanager
@@ -175,93 +162,22 @@ class LoadControl:
         self.generator.roll_over()
         return self.business_date
 
-    def fit(self) -> None:
-        """Bring the load up to the requested rate, or to a lower one that this machine sustains.
+    def reach_rate(self) -> None:
+        """Wait until the load runs at its base rate. Raises `DrillFailed` if it is not reached."""
 
-        Raises `DrillFailed` if an exact rate, or the minimum rate, is not sustained.
-        """
+        def is_rate_reached(second: Progress) -> bool:
+            return self._is_steady(second, _EXACT_SHARE) and second.p50_ms <= SLOW_MS
+
         self.next_second()
         if not self.is_rate_required:
             return
-        if not self._fitted:
-            self._set_rate(self.first)
-            self._steady_within(_TO_BEGIN_S)  # opening connections takes a slow machine long
-        if self._exact:
-            self._reach_exactly()
-            return
-        served = rate = self.requested_rate
-        if not self._fitted and self.requested_rate > self._min_rate:
-            served = self._calibrate()
-            if served < _MIN_HEADROOM * self._min_rate:
-                raise self._too_slow_error(f"it reached {served:.0f} requests/s")
-            if served < STEADY_SHARE * self._headroom * self.requested_rate:
-                rate = max(self._min_rate, served / self._headroom)
-        while True:
-            self._fitted_rate = rate
-            self.change_rate(1.0)
-            if self._steady_within(_TO_BEGIN_S if self._fitted else _TO_SETTLE_S):
-                self._log.add(LoadFitted(self.requested_rate, rate, served, self.added))
-                return
-            if rate <= self._min_rate:
-                raise self._too_slow_error(self._describe_last_second())
-            served, rate = min(served, rate), max(self._min_rate, rate / 2)
-
-    def _reach_exactly(self) -> None:
-        """Run the load at exactly the requested rate; raise `DrillFailed` if it is not reached."""
-
-        def is_rate_reached(second: Progress) -> bool:
-            """Whether this second sustained the requested rate with normal latency."""
-            return self._is_steady(second, _EXACT_SHARE) and second.p50_ms <= SLOW_MS
-
-        self.change_rate(1.0)
         if not self._steady_within(_TO_BEGIN_S, is_rate_reached):
+            last = self.next_second()
             raise DrillFailed(
-                f"the requested {self.requested_rate:g} requests/s were not reached "
-                f"({self._describe_last_second()}); {self.rate_remedy}"
+                f"the requested {self.base_rate:g} requests/s were not reached ({last.rate:.0f} "
+                f"served and {last.refused} refused in the last second); {self.rate_remedy}"
             )
-        self._log.add(LoadFitted(self.requested_rate, self.requested_rate, self.requested_rate))
-
-    def _too_slow_error(self, measured: str) -> DrillFailed:
-        """Build the error for a machine that cannot sustain the minimum rate."""
-        is_shared = self._machine is not None and self._machine.others_share >= WORKING_SHARE
-        remedy = "stop other programs" if is_shared else "use more cores"
-        return MachineTooSlow(
-            f"this machine is too busy or slow ({measured}): a drill needs {self._min_rate:g} "
-            f"requests/s and as much again in reserve; {remedy}, or set a lower --rate"
-        )
-
-    def _describe_last_second(self) -> str:
-        """Wait for the next progress report, and describe its served and refused counts."""
-        last = self.next_second()
-        return f"{last.rate:.0f} served and {last.refused} refused in the last second"
-
-    def _calibrate(self) -> float:
-        """Ramp the load up, and return the highest requests/s that the cluster served in time.
-
-        The ramp ends at the drill's rate times the headroom factor.
-        """
-        top = self._headroom * self.requested_rate
-        times = (top / self.first) ** (1 / _RAMP_S)
-        served = self._ramp_up(self.first, times, top)
-        if served < min(_REMEASURE_BELOW, STEADY_SHARE * top):
-            served = max(served, self._ramp_up(self.first, times, top))
-        return served
-
-    def _ramp_up(self, rate: float, times: float, top: float) -> float:
-        """Raise the request rate each second, and return the best throughput answered in time.
-
-        Multiplies the rate by `times` until latency degrades or `top` is reached.
-        """
-        best, bad = 0.0, 0
-        while bad < _BAD_SECONDS and best < STEADY_SHARE * top:
-            self._set_rate(rate)
-            second = self.next_second()
-            healthy = second.p99_ms <= SLOW_MS and not _is_refusing(second)
-            in_time = healthy and second.waiting < self.terminals / 2
-            best = max(best, second.rate + second.undecided) if in_time else best
-            bad = 0 if in_time else bad + 1
-            rate = min(top, rate * times)
-        return best
+        self._log.add(LoadFitted(self.base_rate, self.base_rate, self.base_rate, self.added))
 
     def _set_rate(self, rate: float) -> None:
         """Set the load generator's target to `rate` requests per second."""
@@ -276,6 +192,32 @@ class LoadControl:
         while (left_ms := until_ms - self._clock.now_ms()) > 0:
             self.generator.check()
             self._clock.sleep(min(_POLL_INTERVAL_S, left_ms / 1000))
+
+    def outlast_outage(self) -> None:
+        """Before a repair, wait until payments have resumed or the downtime limit has passed.
+
+        Otherwise the repair would end the outage, and any limit above the fault's length be met.
+        """
+        if self._downtime_limit_ms is None or not self._has_active_fault():
+            return
+        while (since_ms := self._find_outage_ms()) is not None:
+            if self._clock.now_ms() > since_ms + self._downtime_limit_ms + _PAST_LIMIT_MS:
+                self._log.note("payments have not resumed within the downtime limit")
+                return
+            self.next_second()
+
+    def _has_active_fault(self) -> bool:
+        events = self._log.events
+        healed = {(e.id, e.target) for e in events if isinstance(e, Healed)}
+        faults = (e for e in events if isinstance(e, Injected) and e.lasts)
+        return any((fault.id, name) not in healed for fault in faults for name in fault.targets)
+
+    def _find_outage_ms(self) -> float | None:
+        """Return when the current outage began; None if payments flow since the last fault."""
+        # The second in which the fault struck may have had all its payments before it.
+        if self._flowing_ms < max(self._reported_ms, self._fault_ms + 1000):
+            return max(self._flowing_ms, self._fault_ms)
+        return self.find_partial_outage_ms() if self.find_partial_outage_ms else None
 
     def await_steady(self, within_s: float) -> None:
         """Wait until throughput is steady at the target rate. Raises `WaitTimeout`."""
@@ -325,8 +267,3 @@ class LoadControl:
         """Whether throughput was zero in the latest second."""
         with self._lock:
             return bool(self._recent) and not self._recent[-1].rate + self._recent[-1].undecided
-
-
-def _is_refusing(second: Progress) -> bool:
-    """Whether the cluster refused too many requests in one second of load."""
-    return second.refused > max(1.0, second.rate * MAX_REFUSED_PERCENT / 100)

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from deploy.clusters import ClusterError
-from deploy.clusters.interface import NETWORK, Ability
+from deploy.clusters.interface import Ability
 from deploy.inputs import files, schema
 from deploy.inputs.problems import Problems
 from deploy.inputs.values import InputError, did_you_mean
@@ -28,14 +28,13 @@ from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import WITH_ACQUIRERS, Topology, TopologyError, fit_defaults, rules
 from deploy.topology import find as find_topology
 from loadtest.client.services import OFFERED
-from loadtest.drills.control.load_control import DEFAULT_MIN_RATE, HEADROOM
 from loadtest.drills.control.operators import BACK
 from loadtest.drills.definition import aliases
 from loadtest.drills.definition.keys import check_choice, check_non_negative, correct_misspelt_keys
 from loadtest.drills.definition.mix import include_mix
 from loadtest.drills.definition.step_list import UNREADABLE_STEP, StepKinds, read_steps
+from loadtest.drills.definition.thresholds import OF_LOAD_TESTS, join_type_names
 from loadtest.drills.definition.thresholds import Thresholds as Thresholds
-from loadtest.drills.definition.thresholds import join_type_names, lift_refusal_default
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.prometheus.client import PrometheusSettings
@@ -63,11 +62,10 @@ STEPS: Final[Mapping[str, type[Step]]] = {
 RETRIES: Final = "retries"
 """The built-in drill for a user's own system."""
 
-NETNS_RATE: Final = 150.0
-"""Default requests/s in network namespaces, where capacity is about half that on loopback."""
+LIGHT_RATE: Final = 50.0
+"""Requests/s that six nodes and their load generator sustain on less than one core."""
 
 _MODES: Final = ("in sync", "degraded", "batches", "one site")
-_HARMLESS_STEPS: Final = (Steady, Hold, Rate, Services, Heal, Operators, Await, AwaitInSync)
 _NON_NEGATIVE: Final = ("for_s", "within_s", "delay_ms", "longest_ms", "in_sync", "standby_in_sync")
 _DISPENSABLE: Final = ("thresholds", "load", "overrides", "about", "on", "longest_s", "settled")
 """The keys whose defaults can stand in for an invalid value while the other checks run."""
@@ -80,16 +78,11 @@ class DrillError(ValueError):
 class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The `load` table of a drill file. `include_mix` has already read a file that `mix` names."""
 
-    rate: float = 300.0
-    """Requests/s of all terminals together. A drill with network faults and no `load` table uses
-    150."""
+    rate: float = LIGHT_RATE
+    """Requests/s of all terminals together. It [must be reached](#the-rate); `--rate` replaces
+    it."""
     terminals: int = 100
     """Number of terminals."""
-    headroom: Annotated[float, msgspec.Meta(ge=HEADROOM, le=100)] = HEADROOM
-    """Without `--rate`, the load is at most the highest rate that the machine reaches, divided by
-    this number."""
-    min_rate: Annotated[float, msgspec.Meta(gt=0)] = DEFAULT_MIN_RATE
-    """The lowest rate to which the load is reduced on a slow machine."""
     mix: Mix | msgspec.UnsetType = msgspec.UNSET
     """A [traffic mix](traffic.md#mix): a file, relative to the drill file, or a table with that
     file's keys. Default: built in."""
@@ -131,7 +124,8 @@ class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     steady_s: Annotated[float, msgspec.Meta(ge=0)] = 4.0
     """Duration of the first steady state."""
     hold_s: Annotated[float, msgspec.Meta(ge=0)] = 4.0
-    """How long the faults stay active."""
+    """How long the faults stay active. With a downtime limit, they
+    [stay longer](verdicts.md#repairs) if payments have not resumed."""
     whole: bool = True
     """Whether every node must be in sync again at the end."""
 
@@ -190,11 +184,21 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     settled: Annotated[int, msgspec.Meta(ge=0)] = 0
     """Payments that are [in the ledger before the drill](drills.md#an-aged-ledger); `--settled`
     replaces it."""
+    is_built_in: bool = False
 
     @property
     def needs(self) -> frozenset[Ability]:
         """Return the capabilities that the drill's steps require of the cluster."""
         return frozenset().union(*(step.needs for step in self.steps))
+
+    @property
+    def base_rate(self) -> float:
+        """The rate between steps. A capacity test holds `load.rate` only as its peak.
+
+        It can then measure a system that does not reach that peak.
+        """
+        has_peak = any(isinstance(step, MeasureCapacity) for step in self.steps)
+        return min(self.load.rate, LIGHT_RATE) if has_peak else self.load.rate
 
     @property
     def max_rate_multiple(self) -> float:
@@ -230,7 +234,8 @@ def load(path: Path, topology: str = "", warn: Callable[[str], None] = lambda te
         with files.naming(path):
             problems = Problems()
             include_mix(raw.get("load"), path.parent, warn, problems)
-            drill = parse_readable(raw | {"name": path.stem}, problems, has_cluster=True)
+            origin = {"name": path.stem, "is_built_in": path.parent == FOLDER}
+            drill = parse_readable(raw | origin, problems, has_cluster=True)
             drill = msgspec.structs.replace(
                 drill,
                 topology=topology or _locate_topology(drill.topology, path.parent),
@@ -282,12 +287,10 @@ def parse_readable(raw: dict[str, Any], problems: Problems, *, has_cluster: bool
     steps: tuple[Step | Fault, ...] = (UNREADABLE_STEP,)
     with problems.catching():
         steps = _take_steps(raw, problems, has_cluster=has_cluster)
-    if any(step.needs & NETWORK for step in steps):
-        raw.setdefault("load", {"rate": NETNS_RATE})
     raw["steps"] = ()
     if isinstance(raw.get("thresholds"), dict):
         with problems.catching(), files.naming("thresholds"):
-            raw["thresholds"] = lift_refusal_default(join_type_names(raw["thresholds"]))
+            raw["thresholds"] = join_type_names(raw["thresholds"])
     drill = None
     with problems.catching():
         drill = schema.convert(raw, Drill)
@@ -360,6 +363,9 @@ def check_values(drill: Drill) -> None:
         check_alert_steps(drill.steps, drill.prometheus)
     with problems.catching(), files.naming("thresholds"):
         check_non_negative(drill.thresholds, Thresholds.__struct_fields__)
+    for key, reason in OF_LOAD_TESTS.items():
+        if getattr(drill.thresholds, key) != getattr(Thresholds(), key):
+            problems.add(f"thresholds: {key} {reason}")
     if (services := drill.thresholds.services or 0) > len(OFFERED):
         problems.add(f"thresholds: services: expected at most {len(OFFERED)}, not {services}")
     if drill.thresholds.at_peak and not any(isinstance(s, MeasureCapacity) for s in drill.steps):
@@ -381,9 +387,6 @@ def check_values(drill: Drill) -> None:
 
 def likely_mistakes(drill: Drill) -> Iterator[str]:
     """Yield a warning for each setting with which the drill cannot pass."""
-    is_undisturbed = all(isinstance(step, _HARMLESS_STEPS) for step in drill.steps)
-    if drill.thresholds.max_backlog_ms is not None and is_undisturbed:
-        yield "it has no fault, so it will miss max_backlog_ms; add a fault, or remove that limit"
     waits_s = sum(getattr(step, "for_s", 0) for step in drill.steps if not isinstance(step, Fault))
     if waits_s >= drill.longest_s:
         yield (
@@ -407,8 +410,6 @@ def _check_against_topology(drill: Drill) -> None:
         problems.add("load.provoke_percent needs --system")
     if drill.prometheus and drill.prometheus.plot:
         problems.add("prometheus.plot needs --system")
-    if drill.thresholds.failover:
-        problems.add("thresholds: failover needs --system; for a cluster, use new_leader")
     if drill.thresholds.about_acquirers and not topology.acquirers:
         key = drill.thresholds.about_acquirers[0]
         problems.add(f"thresholds: {key}: the cluster has no acquirer (in {drill.topology})")

@@ -1,4 +1,4 @@
-"""Adapts a drill's time limits to the topology that it runs on (docs/drill-files.md).
+"""Adapts a built-in drill's time limits to the topology that it runs on (docs/drill-files.md).
 
 A failover's limits are multiplied by the largest ratio of a timeout to its default, and then gain
 a number of round trips. With a site of two nodes, the downtime limit also allows for an eviction.
@@ -26,6 +26,7 @@ _EVICTIONS_IN_A_PAIR: Final = 5
 def scale_thresholds(drill: Drill, topology: Topology) -> Drill:
     """Return the drill with only the limits that apply on `topology`, to judge and to seal.
 
+    The limits in a user's file are never lengthened, even if it is a copy of a built-in drill.
     A user's topology gets the general limit. Of a pair of limits only the tighter one is scaled,
     because the general one already has a margin. It applies there too once it is the longer one.
     """
@@ -37,7 +38,7 @@ def scale_thresholds(drill: Drill, topology: Topology) -> Drill:
         built_in_gap_ms=None,
         built_in_p50_ms=None,
     )
-    applied = _scale(tight, topology) if declared.scale else tight
+    applied = _scale(tight, topology) if drill.is_built_in and not topology.postgres else tight
     if topology.hosts or not is_unchanged_built_in(drill.topology):
         applied = replace(
             applied,
@@ -60,7 +61,7 @@ def _loosest(first: float | None, second: float | None) -> float | None:
 def _scale(thresholds: Thresholds, topology: Topology) -> Thresholds:
     """Lengthen the time limits for a topology that is slower by design."""
     factor = _slowdown(topology)
-    keys = [metric.definition.drill_field for metric in metrics_with(Trait.SCALED)]
+    keys = [metric.definition.field for metric in metrics_with(Trait.SCALED)]
     limits = {
         key: float(round(factor * limit_ms + _FAILOVER_ROUND_TRIPS * topology.rtt_ms))
         for key in keys

@@ -1,15 +1,14 @@
-"""The `thresholds` table of a drill file (docs/drill-files.md)."""
+"""The limits of a run: a drill file's `thresholds`, or the options of a load test."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
 from deploy.inputs import schema
-from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
-from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.requests import list_default_limits
+from loadtest.evidence.metrics import MAX_ERROR_PERCENT
+from loadtest.verdicts.metrics import SHARED_LIMITS, Metric
 from loadtest.verdicts.type_limits import (
     TypeLimits,
     parse_type_limits,
@@ -17,15 +16,38 @@ from loadtest.verdicts.type_limits import (
 
 _Percent = Annotated[float, msgspec.Meta(ge=0, le=100)]
 
+NEED_NO_STEP: Final = frozenset(
+    {
+        *SHARED_LIMITS,
+        *("longest_gap_ms", "rto_s", "longest_wait_ms", "p99_ms", "steady_p50_ms"),
+        *("failed", "unserved", "refused_percent", "undecided_percent"),
+        *("max_backlog_ms", "new_leader", "acquirer_p99_ms"),
+    }
+)
+"""The limits of a drill file that have a meaning without a fault or a step, as in a load test."""
+
+OF_CLUSTERS: Final = frozenset(
+    {"max_declined_percent", "undecided_percent", "new_leader", "acquirer_p99_ms"}
+)
+"""Those of them that need a Kessai cluster. On a user's own system, a decline is a refusal."""
+
+OF_LOAD_TESTS: Final = {
+    "min_rate": "is for a ramp; a drill must reach `load.rate`",
+    "max_regression_percent": "is for a load test with a baseline",
+    "require_healthy": "is for a load test; in a drill, use the step `whole`",
+}
+"""The limits that have no meaning in a drill, with the reason."""
+
 
 class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Pass criteria in addition to the checkers. A metric's default applies where none is given.
 
-    `scale_thresholds` resolves `scale` and the `built_in_` limits before a run.
+    `scale_thresholds` resolves the `built_in_` limits before a run.
     """
 
     longest_gap_ms: float | None = None
-    """Maximum downtime (RTO). You can also write it as `max_downtime_ms` or `rto_s`."""
+    """Maximum downtime (RTO). An outage that [lasts until its repair](verdicts.md#repairs) misses
+    it. You can also write it as `max_downtime_ms` or `rto_s`."""
     longest_wait_ms: float | None = None
     """Maximum latency from the first fault to the last steady state. Without a fault, the whole run
     counts."""
@@ -34,15 +56,17 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     failed: int | None = None
     """Maximum number of requests that had no final response by their deadline of 10 s."""
     unserved: int | None = None
-    """Maximum number of requests that were never sent or never got a response. Default: 0."""
+    """Maximum number of requests that were never sent or never got a response. It replaces
+    the default of `max_unsent`."""
     new_leader: bool | None = None
     """With `true`, the epoch must change, as it does with a new leader. With `false`, it must not
     change."""
     resumed_ms: float | None = None
-    """Maximum time from the first `heal` until a payment completes."""
+    """Maximum time from the first `heal` until a payment completes. Use it instead of a downtime
+    limit to test a restart."""
     services: int | None = None
     """Minimum number of the 7 services that every `services` step must find available."""
-    refused_percent: _Percent | None = MAX_REFUSED_PERCENT
+    refused_percent: _Percent | None = None
     """Maximum percentage of requests that were refused with an error. Declines and [expected
     refusals](drill-files.md#expected-refusals) do not count."""
     goodput_percent: _Percent | None = None
@@ -72,12 +96,8 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     faults last."""
     steady_p50_ms: float | None = None
     """Maximum p50 latency from the first steady state to the first fault."""
-    scale: bool = False
-    """Whether the time limits [grow with a slower topology](drill-files.md#built-in-time-limits).
-    Otherwise they apply as written."""
     undecided_percent: _Percent | None = None
-    """With acquirers: maximum percentage of requests that were declined with code 68 or 91.
-    Default: 1."""
+    """With acquirers: maximum percentage of requests that were declined with code 68 or 91."""
     strict: bool = False
     """Whether a missed threshold fails the drill even if [a slow
     machine](verdicts.md#a-slow-machine) explains it, as with `--strict`."""
@@ -90,9 +110,6 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Maximum downtime (RTO). It is another name for `longest_gap_ms`."""
     rto_s: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
     """The same limit as `max_downtime_ms`, in seconds."""
-    failover: bool | msgspec.UnsetType = msgspec.UNSET
-    """With `--system`: if true, payments must [resume before each repair](own-system-drills.md). It
-    needs a `hold_s` above the downtime limit."""
     max_p50_ms: float | None = None
     """Maximum p50 latency."""
     max_p95_ms: float | None = None
@@ -102,39 +119,38 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_wait_ms: Annotated[float, msgspec.Meta(ge=0)] | msgspec.UnsetType = msgspec.UNSET
     """Maximum latency. It is another name for `longest_wait_ms`."""
     max_error_percent: _Percent | None = None
-    """Maximum percentage of requests that were refused, timed out or were never sent. It replaces
-    the [default limits](verdicts.md#what-every-run-must-meet) on errors."""
+    """Maximum percentage of requests that were [errors](verdicts.md#errors). It also replaces the
+    defaults of `max_unknown` and `max_unsent`. Default: 1."""
     max_unknown: int | None = None
     """Maximum number of requests whose outcome is still unknown at the end. The checkers need every
     outcome, so a drill with any such request is at best INCONCLUSIVE. Default: 0."""
     max_refused: int | None = None
-    """Maximum number of refused requests. It replaces the default of `max_refused_percent`."""
+    """Maximum number of refused requests."""
     max_refused_percent: _Percent | msgspec.UnsetType = msgspec.UNSET
-    """Maximum percentage of refused requests. It is another name for `refused_percent`.
-    Default: 1."""
+    """Maximum percentage of refused requests. It is another name for `refused_percent`."""
     max_unsent: int | None = None
     """Maximum number of requests that were never sent. Default: 0."""
     max_declined_percent: _Percent | None = None
-    """On a cluster: maximum percentage of the completed payments that were declined. It replaces
-    the default of `undecided_percent`."""
+    """On a cluster: maximum percentage of the completed payments that were declined. With it, a
+    decline is no error."""
     max_backlog_ms: float | None = None
-    """Maximum time until the [backlog](verdicts.md#backlog) of a fault or a repair has cleared. It
-    needs a fault."""
+    """Maximum time until a [backlog](verdicts.md#backlog) has cleared."""
     by_type: TypeLimits | None = None
     """[Limits on one type of request](verdicts.md#limits-on-one-type-of-request), such as
     `by_type.refund.max_p99_ms = 300`."""
     at_peak: bool = False
     """Whether the limits on latency and errors apply to each peak that a step `carries`
     [holds](capacity.md#limits-at-the-peak), instead of the whole run."""
+    min_rate: float | None = None
+    max_regression_percent: float | None = None
+    require_healthy: bool = False
 
     def __post_init__(self) -> None:
         schema.move_alias(self, "max_downtime_ms", "longest_gap_ms")
         schema.move_alias(self, "rto_s", "longest_gap_ms", divisor=0.001)
         schema.move_alias(self, "max_p99_ms", "p99_ms")
         schema.move_alias(self, "max_wait_ms", "longest_wait_ms")
-        if self.max_refused_percent is not msgspec.UNSET:  # it replaces the default
-            msgspec.structs.force_setattr(self, "refused_percent", None)
-            schema.move_alias(self, "max_refused_percent", "refused_percent")
+        schema.move_alias(self, "max_refused_percent", "refused_percent")
         if self.by_type:
             entries = (
                 (selector, name, limit)
@@ -145,25 +161,19 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def given_limits(self) -> dict[Metric, float]:
-        """The limits that the drill sets on its `Figures`."""
+        """The limits that the run sets on its `Figures`."""
         limits = {}
         for metric in Metric:
-            field = metric.definition.drill_field or metric.definition.limit_name
+            field = metric.definition.field or metric.definition.limit_name
             if field and metric.definition.read and getattr(self, field) is not None:
                 limits[metric] = getattr(self, field)
         return limits
-
-    @property
-    def limits(self) -> dict[Metric, float]:
-        """The `given_limits`, and the default limits on errors that they leave in place."""
-        given = self.given_limits
-        return given | list_default_limits(given)
 
     def allowed_refused_percent(self, requests: int) -> float:
         """Return the percentage of these requests that may be refused within every limit."""
         of_count = None if self.max_refused is None else 100 * self.max_refused / max(1, requests)
         limits = self.refused_percent, self.max_error_percent, of_count
-        return min((limit for limit in limits if limit is not None), default=MAX_REFUSED_PERCENT)
+        return min((limit for limit in limits if limit is not None), default=MAX_ERROR_PERCENT)
 
     @property
     def about_acquirers(self) -> tuple[str, ...]:
@@ -196,15 +206,3 @@ def join_type_names(table: dict[str, object]) -> dict[str, object]:
         if limits:
             joined[selector] = limits
     return table | {"by_type": joined}
-
-
-def lift_refusal_default(table: dict[str, object]) -> dict[str, object]:
-    """Return a file's thresholds without the default of `refused_percent`, if a key replaces it.
-
-    Only the file can tell that default from a written `refused_percent = 1`, which must stay.
-    Raises `ValueError`.
-    """
-    if "refused_percent" in table and "max_refused_percent" in table:
-        raise ValueError("max_refused_percent and refused_percent are the same setting; keep one")
-    replacing = {"max_refused", "max_error_percent"}
-    return {"refused_percent": None, **table} if replacing & table.keys() else table

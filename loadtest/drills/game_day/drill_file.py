@@ -15,7 +15,7 @@ from loadtest.drills.steps.load import Steady
 def format_drill(drill: Drill) -> str:
     """Return the drill as TOML, with one step per line and a blank line after each round."""
     settings = _omit_defaults(drill)
-    for key in ("name", "steps"):  # a drill is named after its file
+    for key in ("name", "is_built_in", "steps"):  # a drill is named after its file
         settings.pop(key, None)
     lines = [f"{key} = {_format_value(value)}" for key, value in settings.items()]
     lines.append("steps = [")

@@ -6,6 +6,7 @@ order. All replicas must then be in sync, every process in service, and throughp
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from typing import Final
 
 from deploy.clusters.interface import Ability
 from deploy.topology import Topology
-from loadtest.drills.definition.drill import Drill, DrillError, Thresholds, unsupported_steps
+from loadtest.drills.definition.drill import Drill, DrillError, Load, Thresholds, unsupported_steps
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.planned import HandOver
 from loadtest.drills.game_day.budget import Loss, is_tolerated
@@ -29,6 +30,7 @@ _GAPS_S: Final = (0.0, 0.1, 0.3, 1.0, 3.0)  # the short ones hit the reaction to
 _BRIEF_SHARE: Final = 0.25
 _HANDOVER_SHARE: Final = 0.15
 _STEADY_S: Final = 3.0
+_DEADLINE_S: Final = 10
 _EMBEDDED_FAILOVER_S: Final = 20.0
 _EMBEDDED_DOWNTIME_MS: Final = 10_000.0  # a round's failovers can follow each other without a gap
 _RECOVERY_S: Final = 120.0
@@ -58,13 +60,17 @@ def generate(settings: GameDaySettings) -> Drill:
     """
     steps = _StepGenerator(settings).generate()
     failover_s = _failover_limit_s(settings.topology)
-    thresholds = Thresholds(longest_gap_ms=1000 * failover_s)
-    if not settings.topology.postgres:
-        thresholds = Thresholds(
-            longest_gap_ms=1000 * failover_s, built_in_gap_ms=_EMBEDDED_DOWNTIME_MS, scale=True
-        )
     faults = sum(isinstance(step, Fault) for step in steps)
+    if settings.topology.postgres:
+        # Its failover outlasts a request's deadline, so each terminal may time out meanwhile.
+        timeouts = faults * Load().terminals * math.ceil(failover_s / _DEADLINE_S)
+        thresholds = Thresholds(longest_gap_ms=1000 * failover_s, failed=timeouts)
+    else:
+        thresholds = Thresholds(
+            longest_gap_ms=1000 * failover_s, built_in_gap_ms=_EMBEDDED_DOWNTIME_MS
+        )
     return Drill(
+        is_built_in=True,
         title=f"Random game day, seed {settings.seed}",
         title_ja=f"ランダム障害訓練（シード {settings.seed}）",
         about="Rounds of overlapping faults that the topology should tolerate.",

@@ -13,13 +13,17 @@ from loadtest.runs.watch import (
 
 
 class Heal(Step, frozen=True, tag="heal"):
-    """Undo all active faults, only the `latest` one, or only those on `target`."""
+    """Undo all active faults, only the `latest` one, or only those on `target`.
+
+    With a downtime limit, first wait until payments have resumed or that limit has passed.
+    """
 
     latest: bool = False
     target: str = ""
 
     def __call__(self, context: LoadContext) -> None:
         """Heal all faults, only the latest one, or those on `target`."""
+        context.load.outlast_outage()
         context.nemesis.heal(self.target, everything=not self.latest)
 
 

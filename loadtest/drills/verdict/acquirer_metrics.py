@@ -13,13 +13,12 @@ import msgspec
 from loadtest.checkers import acquirer_books
 from loadtest.checkers.acquirer_books import WITHOUT_SALE, Discrepancy
 from loadtest.client.history import Result, ResultRecord
-from loadtest.evidence.books import responsible_acquirer
+from loadtest.evidence.books import AcquirerBooks, responsible_acquirer
 from loadtest.evidence.events import (
     AnyEvent,
     CapacityMeasured,
     Healed,
     Injected,
-    LoadFitted,
     Steady,
 )
 from loadtest.evidence.latency import Latency, latency_between
@@ -146,13 +145,13 @@ def find_approval_gaps(evidence: Evidence, events: Sequence[AnyEvent]) -> Iterat
         yield from pairwise((from_ms, *within, until_ms))
 
 
-def count_expected_undecided(
-    evidence: Evidence, events: Sequence[AnyEvent], counts_failover: bool
-) -> int:
-    """Count the declines without an acquirer's decision that a drill's own steps provoked.
+def list_provoked_periods(
+    acquirers: Sequence[AcquirerBooks], events: Sequence[AnyEvent], *, counts_failover: bool
+) -> dict[str, list[_Period]]:
+    """Return, by acquirer, when a drill's own steps kept it from deciding payments.
 
     These are faults on that acquirer or its line, and deliberate overload. With `counts_failover`,
-    the declines after other faults are included, because they have a threshold of their own.
+    the time after other faults is included, because its declines have a threshold of their own.
     """
     faults = list(_fault_periods(events))
     stress = [period for _, period in _fault_periods(events, _ACQUIRER_STRESS)]
@@ -162,28 +161,21 @@ def count_expected_undecided(
             steady_ms = each.at_ms
         elif isinstance(each, CapacityMeasured):
             stress.append((steady_ms, each.at_ms))
-        elif isinstance(each, LoadFitted) and each.served != each.played:
-            stress.append((-math.inf, each.at_ms - _RECOVERY_MS))
     if counts_failover:
-        names = {each.name for each in evidence.acquirers}
+        names = {each.name for each in acquirers}
         stress += [(start, math.inf) for target, (start, _) in faults if target not in names]
-    count = 0
-    for name, lines in _payments_by_acquirer(evidence, repeats=True).items():
-        periods = stress + [period for target, period in faults if target == name]
-        count += sum(is_undecided(each) and _overlaps(each, periods) for each in lines)
-    return count
+    return {
+        each.name: stress + [period for target, period in faults if target == each.name]
+        for each in acquirers
+    }
 
 
-def _overlaps(payment: ResultRecord, faults: Sequence[_Period]) -> bool:
+def overlaps(sent_ms: float, heard_ms: float, faults: Sequence[_Period]) -> bool:
     """Whether a payment was in flight during one of these faults, or the recovery from it."""
-    return any(
-        start <= payment.heard_ms and payment.sent_ms <= end + _RECOVERY_MS for start, end in faults
-    )
+    return any(start <= heard_ms and sent_ms <= end + _RECOVERY_MS for start, end in faults)
 
 
-def _payments_by_acquirer(
-    evidence: Evidence, *, repeats: bool = False
-) -> dict[str, list[ResultRecord]]:
+def _payments_by_acquirer(evidence: Evidence) -> dict[str, list[ResultRecord]]:
     """Return the final result of each new payment, by the acquirer that must decide it.
 
     A decline with a test card's code is included, although the ledger may have made it by itself.
@@ -196,7 +188,7 @@ def _payments_by_acquirer(
         name = responsible_acquirer(
             evidence.acquirers, request.service, request.type, request.brand
         )
-        if name and last and (repeats or not intent.again):
+        if name and last and not intent.again:
             # The retries after the load have their own first attempt.
             payments[name].append(msgspec.structs.replace(last, sent_ms=first[intent.ask].sent_ms))
     return payments
@@ -246,7 +238,9 @@ def _is_failover_decline(
     """Whether a payment was given up after a fault in the cluster, while its acquirer had none."""
     if not is_undecided(payment):
         return False
-    return payment.heard_ms >= cluster_fault_ms and not _overlaps(payment, acquirer_faults)
+    return payment.heard_ms >= cluster_fault_ms and not overlaps(
+        payment.sent_ms, payment.heard_ms, acquirer_faults
+    )
 
 
 def _find_charges_without_sale(evidence: Evidence) -> tuple[Discrepancy, ...] | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -19,9 +18,9 @@ from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.saturation import Bottleneck
-from loadtest.evidence.usage import FULL_SHARE, THROTTLED_SHARE, Limit
-from loadtest.verdicts.checks import MeasuredCheck, Status, compare
-from loadtest.verdicts.decide import WithoutDelay, rule
+from loadtest.evidence.usage import FULL_SHARE, THROTTLED_SHARE
+from loadtest.verdicts.checks import MeasuredCheck, compare
+from loadtest.verdicts.decide import rule
 from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.periods import (
     MIN_ELAPSED_PERCENT,
@@ -42,8 +41,6 @@ _RESOURCES: Final = {
     Cause.GENERATOR: Bottleneck.GENERATOR,
 }
 
-_OF_CLUSTER: Final = {*_RESOURCES.values(), Bottleneck.REFUSALS} - {Bottleneck.GENERATOR}
-
 _AT_PEAK: Final = " at the peak"  # evidence seals it in the subjects of checks
 
 _OF_THROUGHPUT: Final = frozenset(
@@ -54,15 +51,11 @@ _OF_THROUGHPUT: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class JudgedState:
-    """One step's measurement with its checks, whose subjects start with its `number`.
-
-    `excuse` is the part of the test that kept the cluster from the peak, if one did.
-    """
+    """One step's measurement with its checks, whose subjects start with its `number`."""
 
     number: int
     measured: CapacityMeasured
     checks: tuple[MeasuredCheck, ...]
-    excuse: Limit | None
 
 
 def judge_states(
@@ -71,12 +64,11 @@ def judge_states(
     figures: Figures,
     thresholds: Thresholds,
 ) -> tuple[JudgedState, ...]:
-    """Judge each measurement that saturated a leader. Those before evidence format 11 did not."""
+    """Judge each measurement of capacity."""
     peaks = _judge_peaks(carried, evidence.history, figures, thresholds)
     return tuple(
         _judge_state(number, measured, peaks.get(number), evidence, thresholds)
         for number, measured in enumerate(carried, 1)
-        if measured.saturation
     )
 
 
@@ -162,32 +154,11 @@ def _judge_state(
     checks = [compare(Metric.SUSTAINED_RATE, measured.rate, measured.peak, str(number))]
     if peak:
         checks += _list_peak_checks(number, peak, thresholds)
-    excuse = None if has_kept_up else _find_excuse(measured, evidence)
-    return JudgedState(number, measured, tuple(checks), excuse)
+    return JudgedState(number, measured, tuple(checks))
 
 
 def _has_kept_up(peak: JudgedPeriod) -> bool:
     return not any(check.metric in _OF_THROUGHPUT for check in peak.missed)
-
-
-def _find_excuse(measured: CapacityMeasured, evidence: Evidence) -> Limit | None:
-    """Return the part of the test that explains why a peak was not served, if one does."""
-    saturation, held = measured.saturation, measured.held
-    assert saturation is not None
-    # Delay slows a cluster down, but does not stop it.
-    if held is None or not held.served_per_s:
-        return None
-    if measured.is_size_given and saturation.is_conclusive:
-        return None
-    if saturation.bottleneck not in (None, Bottleneck.MACHINE, Bottleneck.GENERATOR):
-        # The saturation's latency was not the machine's doing, so the peak has it too.
-        latency_s = saturation.in_flight / saturation.rate
-        lacks_terminals = measured.peak * latency_s > _count_terminals(evidence) / 2
-        if lacks_terminals and latency_s <= SLOW_MS / 1000:
-            return Limit.TERMINALS
-        if saturation.bottleneck in _OF_CLUSTER and saturation.rate < measured.peak:
-            return None
-    return find_bottleneck(evidence, held.from_ms, held.to_ms).limit
 
 
 def _count_terminals(evidence: Evidence) -> int:
@@ -223,17 +194,6 @@ def judge_without_delay(
             rate = state.measured.peak
             checks.append(compare(Metric.SUSTAINED_RATE, rate, rate, str(state.number)))
         yield replace(state, checks=tuple(checks))
-
-
-def list_excuses(states: Sequence[JudgedState]) -> Iterator[WithoutDelay]:
-    """Yield, for each peak that the test itself could not keep up, rates without a known bound.
-
-    Limits on latency and errors are excused only by measured delay, as in any other run.
-    """
-    for state in states:
-        if state.excuse:
-            unbounded = [replace(e, status=Status.MET, value=math.inf) for e in state.checks]
-            yield WithoutDelay(state.excuse, unbounded, {Metric.SUSTAINED_RATE, *_OF_THROUGHPUT})
 
 
 def with_rulings(

@@ -1,4 +1,4 @@
-"""Turns a drill's thresholds, measurements and events into checks."""
+"""Turns a run's thresholds, measurements and events into checks."""
 
 from __future__ import annotations
 
@@ -7,18 +7,25 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from loadtest.checkers import Finding
-from loadtest.client.services import OFFERED
 from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.verdict import request_checks
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
+from loadtest.drills.verdict.baseline import check_regressions
 from loadtest.drills.verdict.capacity import JudgedState
+from loadtest.drills.verdict.criteria import Criteria
 from loadtest.drills.verdict.halts import Halts
+from loadtest.drills.verdict.ramp import RampStep
+from loadtest.drills.verdict.rates import check_totals
+from loadtest.drills.verdict.sampling_error import Ranges
 from loadtest.drills.verdict.summary import NOBODY, RunSummary
 from loadtest.evidence.backlog import Backlog
+from loadtest.evidence.cluster_health import ClusterHealth
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.losses import Loss
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.operations import OperationResult
 from loadtest.evidence.target import CLUSTER, RunTarget
+from loadtest.load.replay.compiler import Totals
 from loadtest.verdicts.checks import (
     MeasuredCheck,
     Status,
@@ -28,35 +35,25 @@ from loadtest.verdicts.checks import (
     limit_or_default,
     without_result,
 )
-from loadtest.verdicts.formats import Rules
-from loadtest.verdicts.metrics import LATENCIES, Metric, Trait, metrics_with
+from loadtest.verdicts.metrics import Metric, Trait, metrics_with
 from loadtest.verdicts.periods import PERIOD_METRICS, split_type_limits
 from loadtest.verdicts.request_figures import (
     ByType,
 )
-from loadtest.verdicts.requests import check_outage, check_requests
 from loadtest.verdicts.situations import SituationResult
 from loadtest.verdicts.type_limits import (
     check_types,
 )
 
 _PROVEN: Final = metrics_with(Trait.PROVEN)
-_FIRST_CHECKS: Final = (
-    Metric.DOWNTIME,
-    Metric.P99,
-    Metric.MAX_LATENCY,
-    Metric.TIMEOUTS,
-    Metric.UNKNOWN,
-    Metric.UNSERVED,
-    Metric.APPROVED,
-    Metric.REFUSED_PERCENT,
-)
-"""The released order of the checks on requests. Any others follow them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Measurements:
-    """What a drill's checks are about. None means that it was not measured."""
+    """What a run's checks are about. None means that it was not measured.
+
+    `criteria` are those of a load test. `ramp_checks` are of the limits that decide its steps.
+    """
 
     figures: Figures | None
     summary: RunSummary
@@ -71,36 +68,35 @@ class Measurements:
     limited_types: ByType = field(default_factory=dict)
     backlog: Backlog | None = None
     states: tuple[JudgedState, ...] = ()
+    served_share: float | None = None
+    has_died: bool = False
+    criteria: Criteria | None = None
+    steps: tuple[RampStep, ...] = ()
+    sustained_rate: float | None = None
+    ramp_checks: tuple[MeasuredCheck, ...] = ()
+    totals: Totals | None = None
+    ranges: Ranges = field(default_factory=dict)
+    cluster: ClusterHealth | None = None
+    answered_repeats: int = 0
 
 
-def list_checks(
-    thresholds: Thresholds, measured: Measurements, rules: Rules
-) -> list[MeasuredCheck]:
-    """Return all checks of a drill, before any allowance for delay."""
+def list_checks(thresholds: Thresholds, measured: Measurements) -> list[MeasuredCheck]:
+    """Return all checks of a run, before any allowance for delay."""
     checks = list(_check_course(measured))
-    if measured.figures:
-        checks += _check_requests(thresholds, measured.figures, measured.summary, rules)
+    criteria = measured.criteria
+    if criteria and (criteria.interrupted or criteria.unfinished or criteria.is_cut_by_scenario):
+        return checks  # its last requests were cut off, so the limits say nothing
+    if figures := measured.figures:
+        checks += _check_requests(thresholds, measured, figures)
         checks += _check_types(thresholds, measured)
-        cleared_ms = measured.backlog.cleared_ms if measured.backlog else None
-        checks += compare_limited((Metric.BACKLOG, cleared_ms, thresholds.max_backlog_ms))
-        checks += check_outage(measured.impact, thresholds.longest_gap_ms)
-        checks += (
-            compare(Metric.OUTAGE, None, thresholds.longest_gap_ms or 0.0, str(number))
-            for number, operation in enumerate(measured.operations, 1)
-            if not operation.is_outage_over  # the next command may be all that ended it
-        )
+        checks += _check_outages(thresholds, measured, figures)
         checks += _check_earlier_payments(measured.operations)
-        if thresholds.failover:
-            has_waited = measured.summary.needed_repair or measured.figures.downtime_ongoing
-            checks.append(compare(Metric.NEEDED_REPAIR, int(has_waited), 0))
-        checks += _check_steps(thresholds, measured.summary, rules)
+        checks += _check_steps(thresholds, measured.summary)
         checks += (check for state in measured.states for check in state.checks)
         checks += _check_acquirers(thresholds, measured.acquirers)
+        checks += _check_criteria(thresholds, measured, figures)
     checks += [result.to_check() for result in measured.situations]
-    void = _find_void_metrics(checks, measured.summary, rules)
-    if measured.target.is_unrepaired:
-        # A system cannot be blamed for an outage that the user's command kept up.
-        void = set(Metric)
+    void = _find_void_metrics(checks, measured)
     checks = [
         replace(e, status=Status.VOID) if e.status is Status.MISSED and e.metric in void else e
         for e in checks
@@ -114,43 +110,119 @@ def list_checks(
     return checks
 
 
-def _find_void_metrics(
-    checks: Sequence[MeasuredCheck], summary: RunSummary, rules: Rules
-) -> set[Metric]:
-    """Return the metrics whose misses say nothing, because the drill did not run as written."""
+def _find_void_metrics(checks: Sequence[MeasuredCheck], measured: Measurements) -> set[Metric]:
+    """Return the metrics whose misses say nothing, because a drill did not run as written."""
+    summary = measured.summary
+    if measured.target.is_unrepaired:
+        return set(
+            Metric
+        )  # a system cannot be blamed for an outage that the user's command kept up
+    if measured.criteria or summary.is_complete:
+        return set()
     # A cluster cannot be blamed for not reacting to a fault that had no effect.
     is_ineffective = any(each.took_effect is False for each in summary.observed)
     proven = _PROVEN - {Metric.FAILED_STEPS} if is_ineffective else _PROVEN
-    if not rules.is_unified:
-        if any(each.status is Status.MISSED and each.metric in proven for each in checks):
-            return set()
-        has_gaps = any(each.status is Status.UNKNOWN for each in checks)
-        return set(Metric) - proven if has_gaps else set()
-    if not (summary.unplayed or summary.failed_steps):
-        return set()
-    # Until it has begun, a drill overloads the cluster on purpose, to fit its rate.
-    has_begun = summary.steady_ms is not None or summary.disturbed_from_ms is not None
-    measured = {each.metric for each in checks if each.value is not None} | {
-        Metric.DOWNTIME,
-        Metric.OUTAGE,
-    }
-    return set(Metric) - proven - (metrics_with(Trait.SUFFERED) & measured if has_begun else set())
+    # A drill that never reached its rate has tested nothing yet.
+    if summary.steady_ms is None and summary.disturbed_from_ms is None:
+        return set(Metric) - proven
+    known = {each.metric for each in checks if each.value is not None}
+    suffered = metrics_with(Trait.SUFFERED) & (known | {Metric.DOWNTIME, Metric.OUTAGE})
+    return set(Metric) - proven - suffered
 
 
 def _check_course(measured: Measurements) -> Iterator[MeasuredCheck]:
-    """Check that the drill ran to its end, its steps, and what the checkers found."""
-    summary = measured.summary
-    if summary.unplayed:
-        yield without_result(Metric.COMPLETED, summary.unplayed)
-    failed = summary.failed_steps
-    # Evidence seals this value as 0 or 1.
-    yield compare(Metric.FAILED_STEPS, min(1, len(failed)), 0, detail="; ".join(failed))
+    """Check that the run got to its end, its steps or scenario, and what the checkers found."""
+    summary, criteria = measured.summary, measured.criteria
+    if criteria is None:
+        if summary.unplayed:
+            yield without_result(Metric.COMPLETED, summary.unplayed)
+        failed = summary.failed_steps
+        yield compare(Metric.FAILED_STEPS, min(1, len(failed)), 0, detail="; ".join(failed))
+    elif criteria.interrupted:
+        if criteria.interrupted_listing:
+            yield without_result(Metric.EVIDENCE, "the listing of the charges was interrupted")
+        return
+    else:
+        if criteria.scenario_error:
+            yield compare(Metric.SCENARIO_ERRORS, 1, 0, detail=criteria.scenario_error)
+        if criteria.unfinished:
+            yield without_result(Metric.COMPLETED, f"unfinished: {criteria.unfinished}")
+        elif summary.unplayed:  # a load test has no steps, so only its evidence can be incomplete
+            yield without_result(Metric.EVIDENCE, summary.unplayed)
     for each in measured.findings:
         checked = check_finding(each)
         why = each.notes[-1] if each.notes else f"the check {each.checker} reached no result"
         yield replace(checked, detail=why) if checked.status is Status.UNKNOWN else checked
-    if measured.figures is None or not measured.findings:
+    needs_findings = criteria is None or criteria.checks_money
+    if needs_findings and not (measured.findings or summary.unplayed):
         yield without_result(Metric.EVIDENCE, "no load was measured")
+
+
+def _check_requests(
+    thresholds: Thresholds, measured: Measurements, figures: Figures
+) -> Iterator[MeasuredCheck]:
+    """Check the approvals, rate, latency, downtime and errors, with the defaults of every run."""
+    given, rate = thresholds.given_limits, measured.sustained_rate
+    limits = dict(given)
+    if rate is not None:
+        # A ramp overloads the system on purpose, so it need only recover from its errors.
+        sustained = rate if rate and figures.payments_approved else None
+        yield compare(Metric.SUSTAINED_RATE, sustained, thresholds.min_rate or 0)
+        limits.setdefault(Metric.UNKNOWN, limit_or_default(Metric.UNKNOWN))
+    else:
+        yield request_checks.check_approvals(figures)
+        if Metric.ERROR_PERCENT not in given:
+            limits.setdefault(Metric.UNKNOWN, limit_or_default(Metric.UNKNOWN))
+            if Metric.UNSERVED not in given:
+                limits.setdefault(Metric.UNSENT, limit_or_default(Metric.UNSENT))
+    is_by_period = thresholds.at_peak or rate is not None
+    if is_by_period:
+        limits = {metric: limit for metric, limit in limits.items() if metric not in PERIOD_METRICS}
+    yield from request_checks.check_limits(figures, limits)
+    if not is_by_period and Metric.ERROR_PERCENT not in given:
+        yield request_checks.check_default_errors(figures, given)
+    if measured.served_share is not None:
+        yield request_checks.check_rate(measured.served_share)
+    yield request_checks.check_end(has_died=measured.has_died)
+    yield from measured.ramp_checks
+    if figures.unknown_at_end and measured.findings and limits.get(Metric.UNKNOWN) != 0:
+        # A limit may allow them, but nobody knows what they were charged.
+        detail = f"{figures.unknown_at_end:,} outcomes are still unknown"
+        yield without_result(Metric.LEDGER_CHECK, detail)
+
+
+def _check_outages(
+    thresholds: Thresholds, measured: Measurements, figures: Figures
+) -> Iterator[MeasuredCheck]:
+    """Check the backlog and partial outages, and that no repair or command ended an outage."""
+    if thresholds.max_backlog_ms is not None:
+        yield request_checks.check_backlog(measured.backlog, thresholds.max_backlog_ms)
+    limit_ms = thresholds.longest_gap_ms
+    if limit_ms is not None and measured.impact:
+        yield request_checks.check_outage(measured.impact, limit_ms)
+    if limit_ms is not None and measured.summary.healed_ms is not None:
+        has_waited = measured.summary.needed_repair or figures.downtime_ongoing
+        yield compare(Metric.NEEDED_REPAIR, int(has_waited), 0)
+    for number, operation in enumerate(measured.operations, 1):
+        if not operation.is_outage_over:  # the next command may be all that ended it
+            yield compare(Metric.OUTAGE, None, limit_ms or 0.0, str(number))
+
+
+def _check_criteria(
+    thresholds: Thresholds, measured: Measurements, figures: Figures
+) -> Iterator[MeasuredCheck]:
+    """Check a load test against its replayed file and its baseline, and its cluster's health."""
+    criteria, cluster = measured.criteria, measured.cluster
+    if criteria and criteria.totals is not None and measured.totals is not None:
+        yield from check_totals(measured.totals, criteria.totals)
+    if criteria and criteria.baseline:
+        rate = measured.sustained_rate
+        yield from check_regressions(criteria.baseline, figures, rate, thresholds, measured.ranges)
+    if thresholds.require_healthy and cluster:
+        faults, wording = cluster.fault_count, cluster.wording
+        yield compare(Metric.CLUSTER_FAULTS, faults, 0, "", cluster.describe(), wording)
+    elif thresholds.require_healthy:
+        yield compare(Metric.CLUSTER_FAULTS, None, 0, detail="it was not recorded")
 
 
 def _check_earlier_payments(operations: Sequence[OperationResult]) -> Iterator[MeasuredCheck]:
@@ -161,79 +233,20 @@ def _check_earlier_payments(operations: Sequence[OperationResult]) -> Iterator[M
             yield compare(Metric.EARLIER_DECLINED, declined, 0, str(number))
 
 
-def count_expected_refusals(thresholds: Thresholds, figures: Figures) -> int:
-    """Count the refusals for services that the thresholds allow to stop."""
-    is_limited = thresholds.services is not None and thresholds.services < len(OFFERED)
-    return figures.restricted if is_limited else 0
-
-
-def has_data(metric: Metric, figures: Figures, rules: Rules) -> bool:
-    """Whether a figure rests on any payment, if it is a downtime or a latency."""
-    amounts: dict[Metric, float] = dict.fromkeys(LATENCIES, figures.payments)
-    amounts[Metric.DOWNTIME] = figures.payments or figures.longest_gap_ms
-    amounts[Metric.MAX_LATENCY] = figures.longest_wait_ms
-    return metric not in amounts or amounts[metric] > 0 or not rules.needs_payments
-
-
-def _check_requests(
-    thresholds: Thresholds, figures: Figures, summary: RunSummary, rules: Rules
-) -> list[MeasuredCheck]:
-    """Check the downtime, latency and errors that terminals saw."""
-    limits = _list_request_limits(thresholds, figures, rules)
-    if thresholds.at_peak:
-        limits = {metric: limit for metric, limit in limits.items() if metric not in PERIOD_METRICS}
-    checks = check_requests(
-        figures,
-        limits,
-        without_data=[metric for metric in limits if not has_data(metric, figures, rules)],
-        expected_refusals=count_expected_refusals(thresholds, figures),
-        expected_undecided=summary.expected_undecided,
-    )
-    if figures.unknown_at_end and limits.get(Metric.UNKNOWN) != 0:
-        # As with `load --verify`: a limit may allow them, but nobody knows what they were charged.
-        detail = f"{figures.unknown_at_end:,} outcomes are still unknown"
-        checks.append(without_result(Metric.LEDGER_CHECK, detail))
-    return checks
-
-
-def _list_request_limits(
-    thresholds: Thresholds, figures: Figures, rules: Rules
-) -> dict[Metric, float | None]:
-    """Return the drill's own limits, and the defaults of its evidence format."""
-    given = thresholds.given_limits
-    limits: dict[Metric, float | None] = dict.fromkeys(_FIRST_CHECKS) | thresholds.limits
-    # A drill's released default for unsent requests is `unserved`, which includes unknown outcomes.
-    if Metric.UNSENT in limits and Metric.UNSENT not in given:
-        if Metric.UNSERVED in given or not rules.is_unified:
-            del limits[Metric.UNSENT]
-        elif Metric.UNKNOWN not in given:
-            limits[Metric.UNSERVED] = limits.pop(Metric.UNSENT)
-    if rules.needs_payments:
-        limits[Metric.APPROVED] = limit_or_default(Metric.APPROVED)
-    else:
-        del limits[Metric.REFUSED_PERCENT]
-    if not (rules.is_unified and figures.undecided):
-        limits[Metric.UNDECIDED_PERCENT] = None
-    elif Metric.DECLINED_PERCENT not in given:
-        default = limit_or_default(Metric.UNDECIDED_PERCENT, thresholds.max_error_percent)
-        limits.setdefault(Metric.UNDECIDED_PERCENT, default)
-    return limits
-
-
 def _check_types(thresholds: Thresholds, measured: Measurements) -> Iterator[MeasuredCheck]:
-    limits = split_type_limits(thresholds.by_type)[1] if thresholds.at_peak else thresholds.by_type
+    limits = thresholds.by_type
+    if thresholds.at_peak or measured.sustained_rate is not None:
+        _, limits = split_type_limits(limits)
     for check in check_types(measured.limited_types, limits):
         # A drill that was stopped early may have had no time to send a rare type.
-        is_void = check.value is None and bool(measured.summary.unplayed)
+        is_void = check.value is None and measured.summary.unplayed and not measured.criteria
         yield replace(check, status=Status.VOID) if is_void else check
 
 
-def _check_steps(
-    thresholds: Thresholds, summary: RunSummary, rules: Rules
-) -> Iterator[MeasuredCheck]:
+def _check_steps(thresholds: Thresholds, summary: RunSummary) -> Iterator[MeasuredCheck]:
     """Check what the steps measured. The subject of a repeated step is its number, from 1."""
     if thresholds.new_leader is not None:
-        has_leader = summary.leader_after != NOBODY or not rules.needs_payments
+        has_leader = summary.leader_after != NOBODY
         has_changed = summary.epoch_before != summary.epoch_after
         is_expected = has_leader and has_changed is thresholds.new_leader
         yield compare(Metric.UNEXPECTED_LEADER, int(not is_expected), 0)
@@ -249,12 +262,6 @@ def _check_steps(
         yield compare(Metric.P50_RATIO, ratio, thresholds.p50_ratio)
     if thresholds.at_peak and not summary.carried:  # the limits must not go unchecked
         yield compare(Metric.SUSTAINED_RATE, None, 0)
-    for number, capacity in enumerate(summary.carried, 1):
-        if capacity.saturation:  # it is among the `states`
-            continue
-        checked = compare(Metric.SUSTAINED_RATE, capacity.rate, capacity.peak, str(number))
-        is_delayed = capacity.inconclusive and not thresholds.strict
-        yield replace(checked, status=Status.DELAYED) if is_delayed else checked
     if {thresholds.goodput_percent, thresholds.recovery_ms, thresholds.leader_changes} != {None}:
         yield compare(Metric.OVERLOADS, len(summary.overloads), 1)
     for number, each in enumerate(summary.overloads, 1):

@@ -24,9 +24,6 @@ def customer_rows(rows: RowMaker, measured: Measurements) -> Iterator[Row]:
     }
     if impact.exceeds(figures.longest_gap_ms) or (impact.affected and len(statuses) > 1):
         yield rows.make(Metric.OUTAGE, describe_outage(impact))
-    if check := rows.checks.get((Metric.NEEDED_REPAIR, "")):
-        value = "not before the repair" if check.value else "before the repair"
-        yield rows.make(Metric.NEEDED_REPAIR, value, "required")
     value = f"{impact.affected:,} of {impact.customers:,}"
     if impact.affected:
         waited = impact.affected - impact.turned_away

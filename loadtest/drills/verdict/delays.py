@@ -1,14 +1,20 @@
-"""Works out the checks that a drill would get without the delay that was measured."""
+"""Decides a run's checks, allowing for the delay that was measured."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Sequence
 from dataclasses import replace
+from functools import cache
+from typing import Final
 
+from loadtest.drills.verdict import ramp
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics, find_approval_gaps
-from loadtest.drills.verdict.capacity import judge_without_delay, list_excuses
+from loadtest.drills.verdict.capacity import judge_without_delay
 from loadtest.drills.verdict.checks import Measurements, list_checks
-from loadtest.drills.verdict.measurement import RecordedDrill
+from loadtest.drills.verdict.measurement import RecordedRun
+from loadtest.drills.verdict.rates import with_unserved
+from loadtest.drills.verdict.sampling_error import estimate_ranges
 from loadtest.drills.verdict.summary import RunSummary, list_failed_steps
 from loadtest.evidence.delay import MeasuredDelay
 from loadtest.evidence.events import (
@@ -21,35 +27,99 @@ from loadtest.evidence.events import (
     Steady,
 )
 from loadtest.evidence.overload import OverloadResult
-from loadtest.verdicts.decide import WithoutDelay
+from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.usage import Limit, Usage
+from loadtest.verdicts.checks import MeasuredCheck, Status
+from loadtest.verdicts.decide import ABOUT_TIME, WithoutDelay, allow_for_delay, rule
+from loadtest.verdicts.metrics import Metric, Trait, metrics_with
+from loadtest.verdicts.text import word_source
 from loadtest.verdicts.undelayed import UndelayedRun
+from loadtest.verdicts.words import phrase
+
+_AFFECTED: Final = {False: ABOUT_TIME, True: metrics_with(Trait.RATE)}
+"""The metrics that an estimate can excuse, without and with spare terminals."""
 
 
-def estimate(drill: RecordedDrill, measured: Measurements) -> Iterator[WithoutDelay]:
-    """Yield the checks without the delay. A ratio keeps its recorded denominator."""
+def decide_checks(
+    run: RecordedRun, measured: Measurements, usage: Usage | None
+) -> tuple[list[MeasuredCheck], Limit | None]:
+    """Return the decided checks, and what limited the run if that was not the tested system."""
+    checks = list_checks(run.thresholds, measured)
+    missed = {each.metric for each in checks if each.status is Status.MISSED}
+
+    @cache
+    def estimate(spare_terminals: bool) -> tuple[WithoutDelay, float]:
+        """Return the checks without the delay, and the rate that a ramp might have sustained."""
+        undelayed = UndelayedRun(
+            run.evidence.history,
+            spare_terminals=spare_terminals,
+            # An own system gets so many terminals that an overloaded generator never reaches some.
+            excuses_free_terminals=run.target.system is not None,
+        )
+        best = _measure_undelayed(run, measured, undelayed, missed)
+        met = list_checks(run.thresholds, best)
+        return WithoutDelay(
+            undelayed.source, met, _AFFECTED[spare_terminals]
+        ), best.sustained_rate or 0.0
+
+    limit = None
+    if (rate := measured.sustained_rate) is not None:
+        bound = None
+        if measured.has_died:
+            bound = phrase("cluster_died")
+        elif ramp.find_deciding_step(measured.steps) is not None:
+            higher = (each for each, best in map(estimate, (False, True)) if best > rate)
+            limit = next((each.source for each in higher), None)
+            bound = word_source(limit, usage) if limit else None
+        checks = [
+            ramp.qualify_rate(each, measured.steps, bound)
+            if each.key == (Metric.SUSTAINED_RATE, "")
+            else each
+            for each in checks
+        ]
+    if run.thresholds.strict:
+        return checks, limit
+    useful = (spare for spare, metrics in _AFFECTED.items() if missed & metrics)
+    checks, source = allow_for_delay(checks, (estimate(each)[0] for each in useful))
+    return checks, limit or (None if rule(checks) is Ruling.FAIL else source)
+
+
+def _measure_undelayed(
+    run: RecordedRun, measured: Measurements, undelayed: UndelayedRun, missed: set[Metric]
+) -> Measurements:
+    """Measure a run again without its delay. A ratio keeps its recorded denominator."""
     assert measured.figures is not None
-    yield from list_excuses(measured.states)
-    run = UndelayedRun(drill.evidence.history)
-    figures = run.measure(measured.figures, drill.measure_figures)
-    summary = measured.summary
-    medians = drill.with_medians(summary, run.history, figures)
+    history, criteria, summary = undelayed.history, run.criteria, measured.summary
+    figures = undelayed.measure(measured.figures, run.measure_figures)
+    only_sent = undelayed.unsent > 0 and not history.unsent
+    best = run.measure_traffic(history, figures, only_sent=only_sent)
+    medians = replace(best.summary, resumed_ms=summary.resumed_ms)
     if summary.steady_p50_ms and medians.steady_p50_ms and medians.fault_p50_ms:
         fault_ms = medians.fault_p50_ms * medians.steady_p50_ms / summary.steady_p50_ms
         medians = replace(medians, fault_p50_ms=fault_ms)
-    impact = drill.measure_impact(run.history)
-    if impact and drill.rules.excuses_late_failover:
-        medians = replace(medians, needed_repair=drill.needed_repair(figures, impact))
     best = replace(
-        measured,
-        figures=figures,
-        summary=_shorten_steps(medians, drill.events, run.delay),
-        acquirers=_measure_acquirers(drill, measured.acquirers, run),
-        impact=impact,
-        backlog=drill.measure_backlog(run.history, figures),
-        limited_types=drill.measure_limited_types(run.history, figures),
-        states=tuple(judge_without_delay(measured.states, run.history, figures, drill.thresholds)),
+        best,
+        summary=_shorten_steps(medians, run.events, undelayed.delay),
+        acquirers=_measure_acquirers(run, measured.acquirers, undelayed),
+        backlog=run.measure_backlog(history, figures) if Metric.BACKLOG in missed else None,
+        states=tuple(judge_without_delay(measured.states, history, figures, run.thresholds)),
+        ranges=estimate_ranges(history) if criteria and criteria.baseline else {},
+        operations=measured.operations,
     )
-    yield WithoutDelay(run.source, list_checks(drill.thresholds, best, drill.rules))
+    if criteria is None:
+        return best
+    if best.totals is not None and criteria.totals is not None:
+        best = replace(best, totals=with_unserved(best.totals, criteria.totals, undelayed.unsent))
+    if criteria.is_ramp and measured.has_died:
+        return replace(best, sustained_rate=0.0)
+    # A ramp that delay stopped might have reached any rate, unless a step also fails without it.
+    deciding = ramp.find_deciding_step(measured.steps)
+    complete = ramp.count_complete_steps(figures, criteria.profile)
+    later = () if deciding is None else best.steps[deciding:complete]
+    max_ms = ramp.step_limits(run.thresholds)[Metric.P99]
+    if later and all(each.sustained for each in later) and figures.longest_gap_ms <= max_ms:
+        return replace(best, sustained_rate=math.inf)
+    return best
 
 
 def _subtract_delay_ms(delay: MeasuredDelay, from_ms: float, to_ms: float) -> float:
@@ -97,7 +167,7 @@ def _scale_overload(event: Overloaded, from_ms: float, delay: MeasuredDelay) -> 
 
 
 def _measure_acquirers(
-    drill: RecordedDrill, recorded: AcquirerMetrics | None, run: UndelayedRun
+    drill: RecordedRun, recorded: AcquirerMetrics | None, run: UndelayedRun
 ) -> AcquirerMetrics | None:
     """Return the acquirers' latencies and their longest gap between approvals without the delay."""
     if recorded is None or (best := drill.measure_acquirers(run.history)) is None:

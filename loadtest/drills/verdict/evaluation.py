@@ -1,22 +1,26 @@
-"""Computes a drill's verdict from its evidence."""
+"""Computes the result of a drill or a load test from its evidence."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from coordinator.runtime.garbage import tune_garbage_collector
+from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.client.history_file import HistoryError
 from loadtest.drills.control import survey
 from loadtest.drills.definition.drill import Thresholds
-from loadtest.drills.verdict import delays, format5
-from loadtest.drills.verdict import old_evidence as old_layout
+from loadtest.drills.verdict import delays, ramp
 from loadtest.drills.verdict import result as verdict
+from loadtest.drills.verdict.advice import advise_workers
 from loadtest.drills.verdict.checks import Measurements
+from loadtest.drills.verdict.criteria import Criteria
 from loadtest.drills.verdict.halts import Halts, find_halts
-from loadtest.drills.verdict.measurement import RecordedDrill
+from loadtest.drills.verdict.intentions import with_intentions
+from loadtest.drills.verdict.measurement import RecordedRun
 from loadtest.drills.verdict.outages import measure_outages
 from loadtest.drills.verdict.record import (
     log_path,
@@ -24,158 +28,202 @@ from loadtest.drills.verdict.record import (
     read_history,
     read_process_logs,
     read_topology,
-    read_verdict,
 )
-from loadtest.drills.verdict.result import DrillVerdict, RunSummary, summarise_events
+from loadtest.drills.verdict.result import RunResult, RunSummary, summarise_events
+from loadtest.drills.verdict.steps import Step, estimate_steps
 from loadtest.evidence import bundle, latency, metrics
 from loadtest.evidence.bundle import EvidenceError
+from loadtest.evidence.cluster_events import read_account
+from loadtest.evidence.cluster_health import ClusterHealth, read_cluster_health
 from loadtest.evidence.errors import count_errors, warn_of_lasting_errors
 from loadtest.evidence.events import AnyEvent, Entry
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.losses import list_commands
-from loadtest.evidence.metrics import NothingMeasured
+from loadtest.evidence.metrics import Figures, NothingMeasured
 from loadtest.evidence.notes import list_scenario_notes
 from loadtest.evidence.pauses import measure_pause_ms, warn_of_pause
-from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.target import CLUSTER, RunTarget
-from loadtest.evidence.usage import summarise_usage
+from loadtest.evidence.usage import describe_blocking_scenario, summarise_usage
+from loadtest.load.peak_period import create_peak_meter
 from loadtest.load.replay.row_index import break_down_run
-from loadtest.verdicts.decide import WithoutDelay
-from loadtest.verdicts.formats import rules_of
+from loadtest.load.schedule import Profile
+from loadtest.runs.countdown import counting_down
 from loadtest.verdicts.request_figures import (
+    add_up,
     measure_by_type,
+    measure_over_time,
 )
-from loadtest.verdicts.wrong_payments import list_examples
+from loadtest.verdicts.wrong_payments import list_examples, write_csv
+
+SavePlots = Callable[[Path, History, Figures], None]
 
 
 def evaluate_folder(
-    folder: Path, thresholds: Thresholds, evidence_format: int = bundle.FORMAT
-) -> DrillVerdict:
-    """Read a drill's recorded files, and compute its pass, fail or inconclusive verdict.
+    folder: Path,
+    judged_by: Thresholds | Criteria,
+    *,
+    history: History | None = None,
+    is_sealing: bool = False,
+    save_plots: SavePlots | None = None,
+    say: Callable[[str], None] = lambda text: None,
+) -> RunResult:
+    """Judge a drill's recorded files by its thresholds, or those of a load test by its criteria.
 
-    `evidence_format` selects the version of the rules.
+    `history` is the folder's, if that has been read already. If the run `is_sealing`, the folder
+    gets the list of wrong payments, and any plots. `say` gets the progress. Raises `EvidenceError`
+    if a load test has no measurable history; a drill still has its events to be judged by.
     """
-    rules = rules_of(evidence_format)
+    criteria = judged_by if isinstance(judged_by, Criteria) else None
+    thresholds = judged_by.thresholds if isinstance(judged_by, Criteria) else judged_by
+    try:
+        steps = estimate_steps(folder, is_read=bool(history))
+        with tune_garbage_collector(), counting_down(steps, say) as begin:
+            run = _read_run(folder, history or history_file.scan(folder), thresholds, criteria)
+            history = run.evidence.history
+            logs = read_process_logs(folder, history)
+            halts = _find_halts(folder, run, logs)
+            result = evaluate_run(run, halts, read_cluster_health(folder), begin)
+            result = _with_causes(result, folder, run, logs)
+            if is_sealing and result.examples:
+                write_csv(folder, history, run.evidence.charges, run.events, result.findings)
+            if save_plots:
+                save_plots(folder, history, result.load_figures)
+            return result
+    except (NothingMeasured, HistoryError, OSError) as problem:
+        if criteria or isinstance(problem, OSError):
+            raise EvidenceError(f"{folder}: {problem}") from problem
+        return _evaluate_without_load(folder, thresholds, str(problem))
+
+
+def _read_run(
+    folder: Path, history: History, thresholds: Thresholds, criteria: Criteria | None
+) -> RecordedRun:
+    """Read a run's events and books. One whose books cannot be read is incomplete."""
     logged = read_events(folder)
-    summary = summarise_events(logged)
-    if old_layout.is_first_release(folder):
-        summary = old_layout.merge_summary(read_verdict(folder).course, summary)
+    summary = replace(summarise_events(logged), services=survey.min_services_available(folder))
+    evidence = Evidence(history, (), (), acquirers=bundle.list_acquirers(folder))
+    has_books = criteria is None or criteria.checks_money
     try:
-        summary = replace(summary, services=survey.min_services_available(folder))
-        target = bundle.read_target(folder)
-        evidence = bundle.read(folder)
-        process_logs = read_process_logs(folder, evidence.history)
-        halts = None
-        if rules.checks_halts and target.has_node_logs:
-            nodes = bundle.read_json(folder / bundle.REPLICAS, bundle.Replicas).states
-            unlogged = [name for name in nodes if not log_path(folder, name).exists()]
-            halts = find_halts(logged, process_logs, unlogged)
-        evaluated = evaluate_evidence(
-            thresholds, summary, evidence, evidence_format, logged, halts, target
-        )
-    except (EvidenceError, HistoryError, NothingMeasured) as problem:
-        summary = replace(summary, unplayed=summary.unplayed or str(problem))
-        return _evaluate_incomplete(folder, thresholds, summary, evidence_format, logged)
-    evaluated = _with_outages(evaluated, folder, process_logs, logged, evidence.history)
-    if not rules.needs_payments or evaluated.figures is None:
-        return evaluated
-    payments, stopped_ms = metrics.payments_of(evidence.history), evaluated.figures.stopped_ms
-    began_ms = evaluated.figures.began_ms
-    return replace(
-        evaluated,
-        latencies=tuple(latency.around_faults(payments, logged, stopped_ms)),
-        latency_breakdown=break_down_run(folder, evidence.history, began_ms, summary.steady_ms),
-    )
+        if has_books:
+            evidence = bundle.scan(folder, history)
+    except EvidenceError as problem:
+        summary, has_books = replace(summary, unplayed=summary.unplayed or str(problem)), False
+    target = bundle.read_target(folder)
+    return prepare_run(thresholds, summary, evidence, logged, target, criteria, has_books=has_books)
 
 
-def _with_outages(
-    judged: DrillVerdict,
-    folder: Path,
-    process_logs: Sequence[Entry],
-    logged: Sequence[AnyEvent],
-    history: History,
-) -> DrillVerdict:
-    try:
-        topology = read_topology(folder)
-    except EvidenceError:  # a user's own system has none, and no verdict depends on the file
-        return judged
-    account = measure_outages(process_logs, logged, topology, history, judged.figures)
-    return replace(judged, outage_account=account)
-
-
-def _evaluate_incomplete(
-    folder: Path,
-    thresholds: Thresholds,
-    summary: RunSummary,
-    evidence_format: int,
-    logged: Sequence[AnyEvent],
-) -> DrillVerdict:
-    """Judge a drill without ledgers or load. It fails if a halt or an outage is the reason."""
-    rules = rules_of(evidence_format)
-    known = Measurements(figures=None, summary=summary, findings=())
-    judged = unmeasured = verdict.compute_verdict(thresholds, known, evidence_format)
-    with suppress(EvidenceError, NothingMeasured):
-        if rules.checks_halts and (history := read_history(folder)).headers:
-            process_logs = read_process_logs(folder, history)
-            halts = find_halts(logged, process_logs)
-            judged = verdict.compute_verdict(
-                thresholds, replace(known, halts=halts), evidence_format
-            )
-            if rules.is_unified and judged.ruling is not Ruling.FAIL:
-                evidence = Evidence(history, (), (), acquirers=bundle.list_acquirers(folder))
-                judged = evaluate_evidence(thresholds, summary, evidence, evidence_format, logged)
-                judged = _with_outages(judged, folder, process_logs, logged, history)
-    chosen = judged if judged.ruling is Ruling.FAIL else unmeasured
-    with suppress(EvidenceError):
-        target = bundle.read_target(folder)
-        return replace(verdict.with_claims(chosen, thresholds, target), warnings=target.warnings)
-    return chosen
-
-
-def evaluate_evidence(
+def prepare_run(
     thresholds: Thresholds,
     summary: RunSummary,
     evidence: Evidence,
-    evidence_format: int = bundle.FORMAT,
     logged: Sequence[AnyEvent] = (),
-    halts: Halts | None = None,
     target: RunTarget = CLUSTER,
-) -> DrillVerdict:
-    """Compute a drill's verdict from evidence in memory. Raises `NothingMeasured`.
+    criteria: Criteria | None = None,
+    *,
+    has_books: bool = True,
+) -> RecordedRun:
+    """Return a run whose history knows which refusals and declines were intended."""
+    history = with_intentions(evidence.history, thresholds, logged, evidence.acquirers)
+    if history is not evidence.history:
+        evidence = replace(evidence, history=history)
+    return RecordedRun(thresholds, summary, evidence, logged, target, criteria, has_books=has_books)
 
-    The metrics about acquirers take the times of faults from the event log `logged`.
-    """
-    drill = RecordedDrill(thresholds, summary, evidence, logged, rules_of(evidence_format), target)
-    measured = drill.measure()
-    estimates: Iterable[WithoutDelay] = ()
-    if drill.rules.is_unified:
-        estimates = delays.estimate(drill, measured)
-    elif drill.rules.excuses_crowding:
-        estimates = format5.estimate(drill, measured)
-    figures = measured.figures
-    assert figures is not None
-    from_ms = figures.began_ms if summary.steady_ms is None else summary.steady_ms
-    judged = verdict.compute_verdict(
-        thresholds,
-        replace(measured, halts=halts),
-        evidence_format,
-        estimates=estimates,
-        usage=summarise_usage(evidence.history, from_ms, figures.stopped_ms),
+
+def _find_halts(folder: Path, run: RecordedRun, logs: Sequence[Entry]) -> Halts | None:
+    """Search the nodes' logs, which only a drill on a cluster collects."""
+    if run.criteria or not run.target.has_node_logs:
+        return None
+    nodes = (
+        bundle.read_json(folder / bundle.REPLICAS, bundle.Replicas).states if run.has_books else {}
     )
-    if drill.rules.has_request_figures:
-        by_type = measure_by_type(evidence.history, figures, drill.rules, summary.steady_ms)
-        judged = replace(judged, by_type=by_type)
-    if target.system:
-        lasting = warn_of_lasting_errors(
-            evidence.history, list_commands(logged), figures.stopped_ms
-        )
-        judged = replace(judged, warnings=(*judged.warnings, *lasting))
-    paused_ms = measure_pause_ms(evidence.history, figures)
-    notes = (*warn_of_pause(paused_ms, figures), *list_scenario_notes(evidence.history))
+    return find_halts(run.events, logs, [e for e in nodes if not log_path(folder, e).exists()])
+
+
+def _evaluate_without_load(folder: Path, thresholds: Thresholds, problem: str) -> RunResult:
+    """Judge a drill that measured nothing. It fails if a halt or a failed step is the reason."""
+    logged = read_events(folder)
+    summary = summarise_events(logged)
+    summary = replace(summary, unplayed=summary.unplayed or problem)
+    measured = Measurements(None, summary, findings=(), target=bundle.read_target(folder))
+    with suppress(EvidenceError):
+        halts = find_halts(logged, read_process_logs(folder, read_history(folder)))
+        if halts.reasons:
+            measured = replace(measured, halts=halts)
+    return verdict.compute_verdict(thresholds, measured)
+
+
+def evaluate_run(
+    run: RecordedRun,
+    halts: Halts | None = None,
+    cluster: ClusterHealth | None = None,
+    begin: Callable[[str], None] = lambda step: None,
+) -> RunResult:
+    """Compute a run's result from its evidence, without I/O. Raises `NothingMeasured`."""
+    history, criteria, steady_ms = run.evidence.history, run.criteria, run.summary.steady_ms
+    begin(Step.FIGURES)
+    figures = run.measure_figures(history)
+    begin(Step.BOOKS)
+    findings = run.check_books()
+    begin(Step.LIMITS)
+    measured = replace(run.measure(figures, findings), halts=halts, cluster=cluster)
+    from_ms = figures.began_ms if steady_ms is None else steady_ms
+    usage = summarise_usage(history, from_ms, figures.stopped_ms)
+    checks, limit = delays.decide_checks(run, measured, usage)
+    result = verdict.compute_verdict(
+        run.thresholds, measured, checks, limited_by=limit, usage=usage
+    )
+    begin(Step.LATENCY)
+    result = with_request_figures(result, history, criteria.profile if criteria else None)
+    if criteria:
+        steps = ramp.without_sliver(result.steps, figures, criteria.profile)
+        advice = advise_workers(history, usage, limit, criteria.profile.rate)
+        result = replace(result, steps=steps, advice=advice)
+    paused_ms = measure_pause_ms(history, figures)
+    warnings = [*warn_of_pause(paused_ms, figures), *result.warnings, *list_scenario_notes(history)]
+    if run.target.system:
+        warnings += warn_of_lasting_errors(history, list_commands(run.events), figures.stopped_ms)
+    if usage and (blocking := describe_blocking_scenario(usage.blocked_ms)):
+        warnings.append(blocking.en)
     return replace(
-        judged,
+        result,
         paused_ms=paused_ms,
-        warnings=(*judged.warnings, *notes),
-        errors=count_errors(evidence.history, figures.began_ms),
-        examples=list_examples(evidence.history, evidence.charges, measured.findings),
+        warnings=tuple(warnings),
+        errors=count_errors(history, figures.began_ms),
+        examples=list_examples(history, run.evidence.charges, findings),
+    )
+
+
+def with_request_figures(result: RunResult, history: History, profile: Profile | None) -> RunResult:
+    """Add the figures of all requests, of each type, of each interval and of a profile's peak."""
+    figures = result.load_figures
+    by_type = measure_by_type(history, figures, result.course.steady_ms)
+    meter = create_peak_meter(history, figures, profile) if profile else None
+    return replace(
+        result,
+        total=add_up(by_type, figures),
+        by_type=by_type,
+        over_time=measure_over_time(history, figures, meter),
+        peak=meter.read() if meter else None,
+    )
+
+
+def _with_causes(
+    result: RunResult, folder: Path, run: RecordedRun, logs: Sequence[Entry]
+) -> RunResult:
+    """Add the account of the outages, and where the latency came from. They decide nothing."""
+    history, figures = run.evidence.history, result.load_figures
+    account = read_account(folder, history, figures, result.cluster)
+    if run.criteria is None:
+        with suppress(EvidenceError):  # a user's own system has no topology
+            account = measure_outages(logs, run.events, read_topology(folder), history, figures)
+    latencies: Iterable[latency.FaultLatency] = ()
+    if run.summary.disturbed_from_ms is not None:
+        latencies = latency.around_faults(
+            metrics.payments_of(history), run.events, figures.stopped_ms
+        )
+    return replace(
+        result,
+        outage_account=account,
+        latencies=tuple(latencies),
+        latency_breakdown=break_down_run(folder, history, figures.began_ms, run.summary.steady_ms),
     )

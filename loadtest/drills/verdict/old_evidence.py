@@ -1,27 +1,31 @@
-"""Converts the first release's evidence as it is read. The sealed files are never rewritten.
+"""Converts the evidence of earlier releases as it is read. The sealed files are never rewritten.
 
-That release also wrote `"format": 1`, but recorded events and log facts as sentences.
+The first release also wrote `"format": 1`, but recorded events and log facts as sentences.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from loadtest.client.services import OFFERED
 from loadtest.drills.faults import FAULTS
-from loadtest.drills.verdict.result import DrillVerdict, RunSummary
+from loadtest.drills.verdict.result import RunResult
+from loadtest.drills.verdict.rows import Row
 from loadtest.evidence import events
 from loadtest.evidence.events import AnyEvent, Entry
+from loadtest.evidence.ruling import Ruling
+from loadtest.verdicts.text import Check
 
 _FAULT_VERBS: Final = {name.replace("-", ""): name for name in FAULTS}
 _HEALING_VERBS: Final = ("start", "resume", "restore", "mend")
 _RENAMED_ROWS: Final = {"slots not served": "payments not served"}
+_DELETED_KEYS: Final = {"load": ("headroom", "min_rate"), "thresholds": ("scale", "failover")}
 _MODES: Final = {"batches": "batches", "in-sync": "in sync"}
 
 
@@ -111,25 +115,37 @@ def _observation(what: str, detail: str) -> AnyEvent:
     return events.Noted(what, detail)
 
 
-def merge_summary(sealed: RunSummary, from_events: RunSummary) -> RunSummary:
-    """Return an old drill's stored summary, with failures and operator steps from its events.
-
-    Leaders and measurement intervals are only in the sealed verdict. A failure counts if either
-    source has it.
-    """
-    return replace(
-        sealed,
-        broken=sealed.broken or from_events.broken,
-        failed_steps=(sealed.broken,) if sealed.broken else from_events.failed_steps,
-        unplayed=sealed.unplayed or from_events.unplayed,
-        operator_steps=from_events.operator_steps,
-    )
-
-
-def rename_rows(verdict: DrillVerdict) -> DrillVerdict:
+def rename_rows(verdict: RunResult) -> RunResult:
     """Return the verdict with the first release's row labels replaced by the current ones."""
     rows = (replace(row, what=_RENAMED_ROWS.get(row.what, row.what)) for row in verdict.rows)
     return replace(verdict, rows=tuple(rows))
+
+
+def convert_drill(drill: dict[str, Any]) -> dict[str, Any]:
+    """Return a stored drill without the keys that no longer exist."""
+    converted = dict(drill)
+    for table, keys in _DELETED_KEYS.items():
+        if isinstance(stored := drill.get(table), dict):
+            converted[table] = {key: value for key, value in stored.items() if key not in keys}
+    return converted
+
+
+def convert_criteria(criteria: dict[str, Any]) -> dict[str, Any]:
+    """Return a load test's stored criteria with today's names for its limits."""
+    stored = criteria.get("thresholds")
+    if not (isinstance(stored, dict) and "max_gap_ms" in stored):
+        return criteria
+    limits = {key: value for key, value in stored.items() if value is not None}
+    limits["longest_gap_ms"] = limits.pop("max_gap_ms", None)
+    return criteria | {"thresholds": limits}
+
+
+def convert_checks(result: RunResult, checks: Sequence[Check]) -> RunResult:
+    """Turn the checks of a load test before format 6, which are only texts, into rows."""
+    good = {Ruling.PASS: True, Ruling.FAIL: False}
+    rows = (Row(e.name, e.name, e.text.partition(": ")[2], good=good.get(e.ruling)) for e in checks)
+    doubts = "; ".join(each.text for each in checks if each.ruling is Ruling.INCONCLUSIVE)
+    return replace(result, rows=tuple(rows), reason=result.reason or doubts)
 
 
 def add_facts(entry: Entry) -> Entry:

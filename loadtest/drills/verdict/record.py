@@ -1,4 +1,4 @@
-"""Writes and reads a drill's evidence directory."""
+"""Writes and reads a run's evidence directory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from loadtest.client.history_file import HistoryError
 from loadtest.drills.definition import drill as drills
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.verdict import old_evidence as old_layout
-from loadtest.drills.verdict.result import DrillVerdict
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.result import RunResult, to_load_document
 from loadtest.evidence import bundle, events, losses
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import CHARGES, SYSTEM, SystemFile
@@ -27,9 +28,12 @@ from loadtest.evidence.losses import WrongPayment
 from loadtest.evidence.plots import PLOTS, Plot
 from loadtest.evidence.target import RunTarget
 from loadtest.runs.seal import EVENTS, VERDICT, versions, write_json
-from loadtest.verdicts.wrong_payments import Example, list_examples, write_csv
+from loadtest.verdicts.text import Check
+from loadtest.verdicts.wrong_payments import Example, list_examples
 
 DRILL: Final = "drill.json"
+CRITERIA: Final = "load-test.json"
+"""A load test writes it once everything that its verdict needs is in the folder."""
 TOPOLOGY: Final = "topology.json"
 CLOCK_OFFSETS: Final = "clock-offsets.json"
 """For a drill on hosts: each process's wall clock minus the runner's, in milliseconds."""
@@ -47,7 +51,7 @@ class DrillEvidence:
     manifest: Manifest
     seal: str
     drill: Drill
-    verdict: DrillVerdict
+    verdict: RunResult
     events: tuple[AnyEvent, ...]
     process_logs: tuple[Entry, ...]
     history: History
@@ -102,10 +106,30 @@ def read_history(folder: Path) -> History:
         raise EvidenceError(f"{folder}: {problem}") from problem
 
 
-def read_verdict(folder: Path) -> DrillVerdict:
-    """Read the sealed verdict from a drill's evidence. Raises `EvidenceError`."""
-    sealed = bundle.read_json(folder / VERDICT, DrillVerdict)
+def read_verdict(folder: Path) -> RunResult:
+    """Read a run's sealed verdict. Raises `EvidenceError`."""
+    sealed = bundle.read_json(folder / VERDICT, RunResult)
+    if sealed.workload and not sealed.measured_checks:
+        return old_layout.convert_checks(sealed, bundle.read_json(folder / VERDICT, _Shown).checks)
     return old_layout.rename_rows(sealed) if old_layout.is_first_release(folder) else sealed
+
+
+class _Shown(msgspec.Struct):
+    checks: tuple[Check, ...] = ()
+
+
+def read_criteria(folder: Path) -> Criteria:
+    """Read what a load test had to meet. Raises `EvidenceError`."""
+    path = folder / CRITERIA
+    return to_criteria(bundle.read_json(path, dict[str, Any]), path)
+
+
+def to_criteria(stored: dict[str, Any], path: Path) -> Criteria:
+    """Convert the criteria that any release stored in `path`. Raises `EvidenceError`."""
+    try:
+        return msgspec.convert(old_layout.convert_criteria(stored), Criteria, strict=False)
+    except msgspec.MsgspecError as problem:
+        raise EvidenceError(f"{path}: {problem}") from problem
 
 
 def read_topology(folder: Path) -> Topology:
@@ -121,14 +145,16 @@ def read_drill(folder: Path) -> Drill:
     """Read the drill definition from its evidence folder. Raises `EvidenceError`."""
     path = folder / DRILL
     try:
-        return drills.from_plain(bundle.read_json(path, dict[str, Any]))
+        return drills.from_plain(old_layout.convert_drill(bundle.read_json(path, dict[str, Any])))
     except ValueError as problem:
         raise EvidenceError(f"{path}: {problem}") from problem
 
 
 def read_events(folder: Path) -> tuple[AnyEvent, ...]:
-    """Read the drill runner's events from the evidence, in order. Raises `EvidenceError`."""
+    """Read the runner's events, which a load test may lack, in order. Raises `EvidenceError`."""
     path = folder / EVENTS
+    if not (path.exists() or (folder / DRILL).exists()):
+        return ()
     try:
         if old_layout.is_first_release(folder):
             return old_layout.read_events(path)
@@ -188,7 +214,7 @@ def seal(
     folder: Path,
     drill: Drill,
     target: Topology | SystemFile,
-    evaluated: DrillVerdict,
+    evaluated: RunResult,
     *,
     command: str,
     started_at: str,
@@ -197,8 +223,11 @@ def seal(
     """Write a drill's verdict, definition and target, then a manifest of its files' hashes."""
     begin(folder, drill, target)
     write_json(folder / VERDICT, evaluated)
-    if evaluated.examples:
-        evidence = bundle.read(folder)
-        logged = read_events(folder)
-        write_csv(folder, evidence.history, evidence.charges, logged, evaluated.findings)
     bundle.seal(folder, Manifest(drill.name, command, started_at, seed, versions()))
+
+
+def seal_load_test(folder: Path, criteria: Criteria, result: RunResult, manifest: Manifest) -> None:
+    """Write a load test's criteria and result, then a manifest of its files' hashes."""
+    write_json(folder / CRITERIA, criteria)
+    write_json(folder / VERDICT, to_load_document(result))
+    bundle.seal(folder, msgspec.structs.replace(manifest, format=bundle.FORMAT))

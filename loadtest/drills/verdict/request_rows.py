@@ -6,12 +6,10 @@ import textwrap
 from collections.abc import Iterator
 from typing import Final
 
-from loadtest.drills.definition.drill import Thresholds
-from loadtest.drills.verdict.checks import count_expected_refusals, has_data
+from loadtest.drills.verdict.request_checks import has_data
 from loadtest.drills.verdict.rows import Row, RowMaker
 from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.metrics import Figures
-from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.metrics import Metric
 
 _REASON_WIDTH: Final = 70
@@ -21,7 +19,7 @@ _TIMED_ROWS: Final = {
 }
 
 
-def timed_row(rows: RowMaker, metric: Metric, figures: Figures, rules: Rules) -> Row:
+def timed_row(rows: RowMaker, metric: Metric, figures: Figures) -> Row:
     """Build the row for downtime, the latency percentiles or the maximum latency."""
     downtime = f"{figures.longest_gap_ms:,.0f} ms"
     if figures.downtime_ongoing:
@@ -31,7 +29,7 @@ def timed_row(rows: RowMaker, metric: Metric, figures: Figures, rules: Rules) ->
         Metric.P99: f"{figures.p50_ms:,.0f} ms / {figures.p99_ms:,.0f} ms",
         Metric.MAX_LATENCY: f"{figures.longest_wait_ms:,.0f} ms",
     }
-    value = values[metric] if has_data(metric, figures, rules) else "no data"
+    value = values[metric] if has_data(metric, figures) else "no data"
     return rows.make(metric, value, names=_TIMED_ROWS.get(metric))
 
 
@@ -43,7 +41,7 @@ def backlog_rows(rows: RowMaker, backlog: Backlog | None) -> Iterator[Row]:
             value = f"at least {value}; it had not cleared when the load ended"
         yield rows.make(Metric.BACKLOG, value)
     elif (Metric.BACKLOG, "") in rows.checks:
-        yield rows.make(Metric.BACKLOG, "no data; it needs a fault and a completed payment")
+        yield rows.make(Metric.BACKLOG, "no data")
 
 
 def unanswered_rows(rows: RowMaker, figures: Figures) -> Iterator[Row]:
@@ -65,20 +63,18 @@ def describe_responses(figures: Figures) -> str:
     )
 
 
-def payment_rows(
-    rows: RowMaker, thresholds: Thresholds, figures: Figures, expected_undecided: int
-) -> Iterator[Row]:
+def payment_rows(rows: RowMaker, figures: Figures) -> Iterator[Row]:
     """Yield the rows for approvals, refusals and declines that no acquirer decided."""
     is_approved = figures.payments_approved > 0
     value = f"{figures.payments_per_s:,.1f}/s" if is_approved else "no payment was approved"
     yield rows.make(Metric.APPROVED, value, "> 0", names=("payment throughput", "決済スループット"))
-    value = _describe_errors(figures.refused, count_expected_refusals(thresholds, figures), figures)
+    value = _describe_errors(figures.refused, figures.intended_refusals, figures)
     if figures.refused_why:
         reason = max(figures.refused_why, key=figures.refused_why.__getitem__)
         value += f"; most often {textwrap.shorten(reason, _REASON_WIDTH, placeholder='...')}"
     yield rows.make(Metric.REFUSED_PERCENT, value)
-    if (Metric.UNDECIDED_PERCENT, "") in rows.checks:
-        value = _describe_errors(figures.undecided, expected_undecided, figures)
+    if figures.undecided or (Metric.UNDECIDED_PERCENT, "") in rows.checks:
+        value = _describe_errors(figures.undecided, figures.intended_undecided, figures)
         yield rows.make(Metric.UNDECIDED_PERCENT, value)
 
 

@@ -1,26 +1,33 @@
-"""Computes a drill's verdict from its measurements and thresholds (docs/verdicts.md)."""
+"""The result of a drill or a load test, from its decided checks (docs/verdicts.md)."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
+import msgspec
+
+from deploy.downtime import OUTAGE_MS
 from deploy.operations.outage_model import OutageAccount
 from loadtest.checkers import Finding
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import AcquirerMetrics
+from loadtest.drills.verdict.baseline import Workload
 from loadtest.drills.verdict.capacity import with_rulings
 from loadtest.drills.verdict.checks import Measurements, list_checks
 from loadtest.drills.verdict.halts import Halts
+from loadtest.drills.verdict.ramp import RampStep
 from loadtest.drills.verdict.rows import Row as Row
 from loadtest.drills.verdict.rows import RowMaker
+from loadtest.drills.verdict.sampling_error import Ranges
 from loadtest.drills.verdict.summary import RunSummary as RunSummary
 from loadtest.drills.verdict.summary import summarise_events as summarise_events
 from loadtest.drills.verdict.table import list_rows
 from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.breakdown import LatencyBreakdown
-from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.charges import Listing
+from loadtest.evidence.cluster_health import ClusterHealth
 from loadtest.evidence.customers import Impact
 from loadtest.evidence.errors import ErrorCount
 from loadtest.evidence.latency import FaultLatency
@@ -31,32 +38,48 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.situations import Situation
 from loadtest.evidence.target import RunTarget
 from loadtest.evidence.usage import Limit, Usage
+from loadtest.load.replay.compiler import Totals
 from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.claims import Claim, Scope, list_claims
-from loadtest.verdicts.decide import WithoutDelay, allow_for_delay, rule
-from loadtest.verdicts.formats import rules_of
+from loadtest.verdicts.decide import rule
+from loadtest.verdicts.metrics import error_percent
+from loadtest.verdicts.peak import LoadPeak
 from loadtest.verdicts.request_figures import (
     ByType,
+    LoadInterval,
+    RequestFigures,
 )
 from loadtest.verdicts.server_size import ServerSize, estimate_size
 from loadtest.verdicts.situations import SituationResult
-from loadtest.verdicts.text import describe_source
+from loadtest.verdicts.text import (
+    Check,
+    describe_check,
+    describe_source,
+    display,
+    format_checked_value,
+    format_limit,
+    label_check,
+)
 from loadtest.verdicts.wrong_payments import Example
 
 
 @dataclass(frozen=True, slots=True)
-class DrillVerdict:
-    """A drill's result with its metrics and findings, as stored in `verdict.json`.
+class RunResult:
+    """A run's result with its metrics and findings, as stored in `verdict.json`.
 
     `figures` is None if no load was measured, and `acquirers` also if the topology has none.
-    `reason` says why the drill is inconclusive, and `limited_by` names it if it is such a limit.
-    `rows` displays `measured_checks`, which evidence before format 6 lacks. `listing` is set for a
-    user's own system, and so is `impact` from format 8 on.
+    `reason` says why the run is inconclusive. `limited_by` is what limited it instead of the tested
+    system; a ramp's `sustained_rate` is then a lower bound. `listing` and `impact` are set for a
+    user's own system. `warnings` decide nothing.
+
+    A drill displays its `measured_checks` as `rows`. Only a load test has a `workload`, and
+    `unfinished` is what ended it early, unless it was `interrupted`. `totals` are those that a
+    replay had approved. In evidence of earlier releases, any field with a default may be missing.
     """
 
     ruling: Ruling
-    rows: tuple[Row, ...]
-    findings: tuple[Finding, ...]
+    rows: tuple[Row, ...] = ()
+    findings: tuple[Finding, ...] = ()
     figures: Figures | None = None
     course: RunSummary = field(default_factory=RunSummary)
     latencies: tuple[FaultLatency, ...] = ()
@@ -82,7 +105,57 @@ class DrillVerdict:
     paused_ms: float = 0.0
     """The part of the downtime in which the generator stood still, if that is most of it."""
     outage_account: OutageAccount | None = None
-    """The outages of a Kessai cluster, which decide nothing. Evidence before format 11 has none."""
+    """The outages of a Kessai cluster, which decide nothing."""
+    total: RequestFigures | None = None
+    over_time: tuple[LoadInterval, ...] = ()
+    latency_ranges: Ranges = field(default_factory=dict)
+    workload: Workload | None = None
+    steps: tuple[RampStep, ...] = ()
+    sustained_rate: float | None = None
+    totals: Totals | None = None
+    peak: LoadPeak | None = None
+    cluster: ClusterHealth | None = None
+    advice: str = ""
+    interrupted: bool = False
+    unfinished: str = ""
+
+    @property
+    def load_figures(self) -> Figures:
+        """The figures of a load test, which has no result without them."""
+        assert self.figures is not None
+        return self.figures
+
+    @property
+    def checks(self) -> tuple[Check, ...]:
+        """The checks in a load test's JSON and JUnit file, with the remedy for a delay."""
+        checks = tuple(map(display, self.measured_checks))
+        if self.limited_by and self.ruling is Ruling.INCONCLUSIVE:
+            remedy = describe_source(self.limited_by, self.usage)
+            checks += (Check(Ruling.INCONCLUSIVE, f"limit of the run: {remedy}"),)
+        return checks
+
+    @property
+    def sustained_step(self) -> RampStep | None:
+        """The step of a ramp that gave its `sustained_rate`, if any."""
+        return next((step for step in self.steps if step.rate == self.sustained_rate), None)
+
+    @property
+    def is_lower_bound(self) -> bool:
+        """Whether a ramp ended for another reason than the system's own limit."""
+        is_cut_short = self.limited_by or self.interrupted or self.unfinished
+        return bool(self.sustained_rate and (is_cut_short or self.steps[-1].sustained))
+
+    @property
+    def was_disturbed(self) -> bool:
+        """Whether a cluster had a fault or an outage, so that its downtime is a main result."""
+        has_outage = self.cluster is not None and self.load_figures.longest_gap_ms >= OUTAGE_MS
+        return bool(self.load_figures.payments and (has_outage or self.degradation))
+
+    @property
+    def degradation(self) -> str:
+        """What the cluster is known to have lacked, for the conclusion; otherwise empty."""
+        cluster = self.cluster
+        return cluster.describe() if cluster and (cluster.fault_count or cluster.failover) else ""
 
     @property
     def situation_rows(self) -> tuple[SituationResult, ...]:
@@ -102,32 +175,43 @@ class DrillVerdict:
         return bool(self.situations) and self.impact is None
 
 
+def to_load_document(result: RunResult) -> dict[str, Any]:
+    """Return a load test's result with the keys of its JSON that repeat its figures and checks."""
+    figures = result.load_figures
+    repeated = {
+        "checks": result.checks,
+        "requests": figures.slots,
+        "outcomes": figures.outcomes,
+        "error_percent": error_percent(figures),
+    }
+    document: dict[str, Any] = msgspec.to_builtins(result) | msgspec.to_builtins(repeated)
+    return document
+
+
 def compute_verdict(
     thresholds: Thresholds,
     measured: Measurements,
-    evidence_format: int = FORMAT,
+    checks: Sequence[MeasuredCheck] | None = None,
     *,
-    estimates: Iterable[WithoutDelay] = (),
+    limited_by: Limit | None = None,
     usage: Usage | None = None,
-) -> DrillVerdict:
-    """Decide a drill's checks, allowing for the delay in `estimates`, and lay out the result."""
-    rules = rules_of(evidence_format)
-    summary, target = measured.summary, measured.target
-    checks = list_checks(thresholds, measured, rules)
-    checks, source = allow_for_delay(checks, () if thresholds.strict else estimates)
+) -> RunResult:
+    """Rule on a run, and lay out the result. Without its decided `checks`, no delay excuses it."""
+    summary, target, criteria = measured.summary, measured.target, measured.criteria
+    if checks is None:
+        checks = list_checks(thresholds, measured)
     if measured.states:
         summary = replace(summary, carried=with_rulings(measured.states, checks))
         measured = replace(measured, summary=summary)
-    hides_void = rules.is_unified or (rules.names_limits and summary.unplayed)
-    maker = RowMaker(checks, shows_void=not hides_void)
     ordinary = next((e for e in measured.situations if e.situation is Situation.ORDINARY), None)
-    verdict = DrillVerdict(
+    result = RunResult(
         ruling=rule(checks),
-        rows=tuple(list_rows(maker, thresholds, measured, rules)),
+        rows=() if criteria else tuple(list_rows(RowMaker(checks), thresholds, measured)),
         findings=measured.findings,
         figures=measured.figures,
         course=_with_halts(summary, measured.halts) if measured.halts else summary,
         acquirers=measured.acquirers,
+        limited_by=limited_by,
         usage=usage,
         listing=target.listing,
         impact=measured.impact,
@@ -139,35 +223,59 @@ def compute_verdict(
         operations=measured.operations,
         measured_checks=tuple(checks),
         warnings=target.warnings,
+        latency_ranges=measured.ranges,
+        workload=criteria.workload if criteria else None,
+        steps=measured.steps,
+        sustained_rate=measured.sustained_rate,
+        totals=measured.totals,
+        cluster=measured.cluster,
+        interrupted=bool(criteria and criteria.interrupted),
+        unfinished=criteria.unfinished if criteria else "",
     )
-    verdict = with_claims(verdict, thresholds, target)
-    if verdict.ruling is not Ruling.INCONCLUSIVE:
-        return verdict
-    reasons = [each.detail for each in checks if each.status is Status.UNKNOWN][:1]
-    if source:
-        missed = [f"{row.label}: {row.value} (threshold {row.limit})" for row in maker.delayed]
-        missed += [each.detail for each in checks if each.status is Status.DELAYED and each.detail]
-        remedy = describe_source(source, usage)
-        reasons.append(f"{remedy}. That delay explains what was missed: {'; '.join(missed)}")
-    return replace(verdict, reason="; ".join(reasons), limited_by=source or summary.stopped_by)
+    result = with_claims(result, thresholds, target, measured.answered_repeats)
+    if result.ruling is not Ruling.INCONCLUSIVE:
+        return result
+    return replace(result, reason=_explain(result), limited_by=limited_by or summary.stopped_by)
 
 
-def with_claims(verdict: DrillVerdict, thresholds: Thresholds, target: RunTarget) -> DrillVerdict:
-    """Add what a drill on a user's own system has checked, and what it has not."""
+def _explain(result: RunResult) -> str:
+    """Say why a run is inconclusive, with the remedy if there is one."""
+    unknown = [each for each in result.measured_checks if each.status is Status.UNKNOWN]
+    if result.course.unplayed or result.rows:  # the first reason is then the cause of the others
+        unknown = unknown[:1]
+    reasons = [each.detail if each.value is None else describe_check(each) for each in unknown]
+    delayed = [each for each in result.measured_checks if each.status is Status.DELAYED]
+    if delayed and result.limited_by:
+        remedy = describe_source(result.limited_by, result.usage)
+        missed = "; ".join(map(_describe_miss, delayed))
+        reasons.append(f"{remedy}. That delay explains what was missed: {missed}")
+    return "; ".join(dict.fromkeys(reasons)) or "the test was interrupted, and is unfinished"
+
+
+def _describe_miss(check: MeasuredCheck) -> str:
+    text = f"{label_check(check).en}: {format_checked_value(check).en}"
+    return f"{text} (threshold {limit})" if (limit := format_limit(check)) else text
+
+
+def with_claims(
+    result: RunResult, thresholds: Thresholds, target: RunTarget, answered_repeats: int = 0
+) -> RunResult:
+    """Add what a run on a user's own system has checked, and what it has not."""
     if not (target.system and target.listing):
-        return verdict
+        return result
     scope = Scope(
         system=target.system,
         listing=target.listing,
-        findings=verdict.findings,
-        impact=verdict.impact,
-        situations=verdict.situations,
-        skipped=verdict.course.skipped,
-        observed=verdict.course.observed,
-        operations=verdict.operations,
+        findings=result.findings,
+        impact=result.impact,
+        situations=result.situations,
+        skipped=result.course.skipped,
+        observed=result.course.observed,
+        operations=result.operations,
+        answered_repeats=answered_repeats,
         has_downtime_limit=thresholds.longest_gap_ms is not None,
     )
-    return replace(verdict, claims=list_claims(scope))
+    return replace(result, claims=list_claims(scope))
 
 
 def _with_halts(summary: RunSummary, halts: Halts) -> RunSummary:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -26,6 +26,8 @@ HARM_ROWS: Final = {
     Harm.DECLINED_REPEAT: "declined repeats",
 }
 """The released `what` of each harm's row."""
+
+_OF_REQUESTS: Final = (Metric.SERVED_SHARE, Metric.FINAL_OUTAGES)
 
 _LABELS: Final = {
     **{metric.definition.row_name or metric: metric.label.en for metric in Metric},
@@ -89,13 +91,9 @@ def name_harms(
 class RowMaker:
     """Fills in the threshold and result of rows from a drill's decided checks."""
 
-    def __init__(self, checks: Iterable[MeasuredCheck], *, shows_void: bool) -> None:
-        """`shows_void` marks a miss that does not count as a miss, as older evidence did."""
+    def __init__(self, checks: Iterable[MeasuredCheck]) -> None:
         self.checks = {each.key: each for each in checks}
         self._good = {Status.MET: True, Status.MISSED: False}
-        if shows_void:
-            self._good[Status.VOID] = False
-        self.delayed: list[Row] = []
         self._shown: set[tuple[Metric, str]] = set()
 
     def make(
@@ -116,19 +114,23 @@ class RowMaker:
         if check is None:
             return row
         self._shown.add(check.key)
-        row = replace(row, limit=limit or _describe_limit(check), good=self._good.get(check.status))
-        if check.status is Status.DELAYED:
-            self.delayed.append(row)
-        return row
+        return replace(
+            row, limit=limit or _describe_limit(check), good=self._good.get(check.status)
+        )
 
-    def make_remaining(self) -> Iterator[Row]:
-        """Yield a row for each check on requests that has none yet."""
+    def make_remaining(self, given: Container[Metric]) -> Iterator[Row]:
+        """Yield a row for each check on requests that has none yet.
+
+        The terminal leaves out one that met a default limit, as opposed to a `given` one.
+        """
         for (metric, subject), check in self.checks.items():
-            if metric.definition.read and check.key not in self._shown:
+            is_of_requests = metric.definition.read or metric in _OF_REQUESTS
+            if is_of_requests and check.key not in self._shown:
                 value = format_checked_value(check).en
-                limit = format_limit(check) or "0"
+                limit = format_limit(check) or "yes"
                 row = self.make(metric, value, limit, subject, name_row(metric, subject))
-                yield replace(row, is_main=True)
+                is_main = bool(subject) or metric in given or check.status is not Status.MET
+                yield replace(row, is_main=is_main)
 
 
 def name_row(metric: Metric, subject: str = "") -> tuple[str, str]:

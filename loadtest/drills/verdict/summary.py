@@ -28,11 +28,11 @@ from loadtest.evidence.events import (
     sentence,
 )
 from loadtest.evidence.latency import latency_between
-from loadtest.evidence.metrics import SLOW_MS, Payment
+from loadtest.evidence.metrics import SLOW_MS, Figures, Payment
 from loadtest.evidence.overload import OverloadResult
 from loadtest.evidence.repairs import DowntimeParts
 from loadtest.evidence.situations import Situation
-from loadtest.evidence.usage import REMEDIES, Limit
+from loadtest.evidence.usage import Limit
 
 NOBODY: Final = "nobody"
 _ON_THE_WAY_MS: Final = 200.0  # payments scheduled this long before a fault may be in flight
@@ -48,7 +48,6 @@ class RunSummary:
     `healed_ms`: the first repair. `services`: the minimum number available at any probe.
     `steady_p50_ms`, `fault_p50_ms`: the medians that the threshold `p50_ratio` compares.
     `settled`: the preloaded payments. `rebuilds`: the results of the `redundant` steps.
-    `expected_undecided`: the declines without an acquirer's decision that the drill provoked.
     `stopped_by`: the limit that kept it from running as written, if one did.
     `downtime_parts`: the downtime from the faults and from their repairs. `needed_repair`: the
     longest downtime, or an outage of some customers, lasted until a repair.
@@ -76,7 +75,6 @@ class RunSummary:
     fault_p50_ms: float | None = None
     settled: int = 0
     rebuilds: tuple[RedundancyRestored, ...] = ()
-    expected_undecided: int = 0
     stopped_by: Limit | None = None
     failed_steps: tuple[str, ...] = ()
     downtime_parts: DowntimeParts | None = None
@@ -89,7 +87,7 @@ class RunSummary:
 
     @property
     def reduction(self) -> LoadFitted | None:
-        """The requested and the actual rate, if the drill had to run at a lower one."""
+        """The requested and the actual rate, if an earlier release lowered it."""
         return self.fit if self.fit and self.fit.played < self.fit.asked else None
 
     @property
@@ -131,11 +129,6 @@ def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
     overloads = tuple(event.result for event in events if isinstance(event, Overloaded))
     stopped += [Stopped(each.inconclusive) for each in overloads if each.inconclusive]
     capacities = tuple(event for event in events if isinstance(event, CapacityMeasured))
-    stopped += [
-        Stopped(f"{sentence(each)} is below the peak; {describe_bound(each)}", each.limited_by)
-        for each in capacities
-        if each.inconclusive
-    ]
     first_ms, last_ms = min(faults, default=math.inf), max(faults, default=math.inf)
     return RunSummary(
         leader_before=led[0].leader or NOBODY,
@@ -163,14 +156,16 @@ def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
 
 
 def with_fault_medians(
-    summary: RunSummary, payments: Sequence[Payment], after_ms: float, stopped_ms: float
+    summary: RunSummary, payments: Sequence[Payment], after_ms: float, figures: Figures
 ) -> RunSummary:
     """Return the drill's summary with the median latencies before and during its faults.
 
     The second median covers the time from `after_ms` after the first fault to the repair.
     """
-    if summary.steady_ms is None:
+    if summary.steady_ms is None and summary.disturbed_from_ms is not None:
         return summary
+    steady_ms = figures.began_ms if summary.steady_ms is None else summary.steady_ms
+    stopped_ms = figures.stopped_ms
     for measured in summary.carried:
         if busy := measured.saturation:  # its payments queue on purpose
             payments = [
@@ -179,16 +174,10 @@ def with_fault_medians(
     disturbed_ms = min(summary.disturbed[0], stopped_ms)
     from_ms = disturbed_ms + _ON_THE_WAY_MS + after_ms
     to_ms = stopped_ms if summary.healed_ms is None else summary.healed_ms
-    steady = latency_between(payments, summary.steady_ms, disturbed_ms)
+    steady = latency_between(payments, steady_ms, disturbed_ms)
     during = latency_between(payments, from_ms, to_ms)
     return replace(
         summary,
         steady_p50_ms=steady.p50_ms if steady else None,
         fault_p50_ms=during.p50_ms if during else None,
     )
-
-
-def describe_bound(capacity: CapacityMeasured) -> str:
-    """Say why a capacity is only a lower bound."""
-    limit = capacity.limited_by
-    return REMEDIES[limit][0] if limit else "limited by the number of terminals"

@@ -23,11 +23,10 @@ from loadtest.drills.verdict.request_rows import (
     unanswered_rows,
 )
 from loadtest.drills.verdict.rows import HARM_ROWS, Row, RowMaker
-from loadtest.drills.verdict.summary import RunSummary, describe_bound
+from loadtest.drills.verdict.summary import RunSummary
 from loadtest.evidence.events import OPERATION, CapacityMeasured, Observed, sentence
 from loadtest.evidence.overload import OverloadResult
 from loadtest.verdicts.checks import Status
-from loadtest.verdicts.formats import Rules
 from loadtest.verdicts.metrics import LATENCIES, Metric
 from loadtest.verdicts.text import (
     HARM_LABELS,
@@ -38,13 +37,11 @@ from loadtest.verdicts.text import (
 )
 
 
-def list_rows(
-    rows: RowMaker, thresholds: Thresholds, measured: Measurements, rules: Rules
-) -> Iterator[Row]:
+def list_rows(rows: RowMaker, thresholds: Thresholds, measured: Measurements) -> Iterator[Row]:
     """Yield the rows of a drill's verdict, in their released order."""
     summary = measured.summary
     if figures := measured.figures:
-        downtime = timed_row(rows, Metric.DOWNTIME, figures, rules)
+        downtime = timed_row(rows, Metric.DOWNTIME, figures)
         if measured.impact and measured.impact.exceeds(figures.longest_gap_ms):
             downtime = replace(downtime, value=f"{downtime.value} for all customers")
         yield downtime
@@ -61,6 +58,10 @@ def list_rows(
                 f"{parts.repair_ms:,.0f} ms",
                 is_main=True,
             )
+        if check := rows.checks.get((Metric.NEEDED_REPAIR, "")):
+            value = "not before the repair" if check.value else "before the repair"
+            resumed = rows.make(Metric.NEEDED_REPAIR, value, "required")
+            yield replace(resumed, is_main=bool(check.value or measured.impact))
         yield from customer_rows(rows, measured)
         yield _harm_row(Harm.LOST, count_harm(measured.findings, Harm.LOST))
         yield _harm_row(Harm.DUPLICATE, count_harm(measured.findings, Harm.DUPLICATE))
@@ -72,17 +73,15 @@ def list_rows(
         yield from _capacity_rows(rows, thresholds, summary)
         yield from _overload_rows(rows, summary.overloads)
         yield Row("answered", "応答件数", describe_responses(figures))
-        if rules.needs_payments:
-            yield from payment_rows(rows, thresholds, figures, summary.expected_undecided)
+        yield from payment_rows(rows, figures)
         yield from _fault_rows(summary.observed)
-        percentiles = timed_row(rows, Metric.P99, figures, rules)
+        percentiles = timed_row(rows, Metric.P99, figures)
         yield replace(percentiles, is_main=thresholds.p99_ms is not None)
-        wait = timed_row(rows, Metric.MAX_LATENCY, figures, rules)
-        if wait.good is False or not (
-            rules.names_limits and _stopped_before_faults(rows, measured)
-        ):
+        wait = timed_row(rows, Metric.MAX_LATENCY, figures)
+        if wait.good is False or not _stopped_before_faults(rows, measured):
             yield wait
-        yield from backlog_rows(rows, measured.backlog)
+        if summary.disturbed_from_ms is not None or thresholds.max_backlog_ms is not None:
+            yield from backlog_rows(rows, measured.backlog)
         stall = f"{figures.generator_stall_ms:,.0f} ms"
         yield Row("longest stall of the load generator", "負荷生成側の最長停止", stall)
         if listing := measured.target.listing:
@@ -93,7 +92,7 @@ def list_rows(
         if measured.target.has_node_logs:
             yield Row("operator steps", "運用者の操作", f"{summary.operator_steps}")
         yield from acquirer_rows(rows, measured.acquirers)
-        yield from rows.make_remaining()
+        yield from rows.make_remaining(thresholds.given_limits)
     if measured.halts:
         yield _halts_row(rows, measured.halts)
 
@@ -172,10 +171,8 @@ def _capacity_rows(rows: RowMaker, thresholds: Thresholds, summary: RunSummary) 
     for number, each in enumerate(summary.carried, 1):
         names = f"carries, {each.state}", f"処理能力、{each.state_ja}"
         value = f"{each.rate:,.0f} requests/s, {each.rate / each.peak:.1f} x the peak"
-        if each.saturation:
-            value = f"at least {value}" if each.lower_bound else value
-        elif each.lower_bound:
-            value = f"at least {value}; {describe_bound(each)}"
+        if each.lower_bound:
+            value = f"at least {value}"
         yield rows.make(Metric.SUSTAINED_RATE, value, subject=str(number), names=names)
         yield from _peak_rows(rows, number, each, thresholds.given_limits)
 

@@ -19,10 +19,12 @@ from loadtest.drills.definition.drill import (
     ShortForm,
     Thresholds,
     check_values,
+    likely_mistakes,
     parse_readable,
 )
 from loadtest.drills.definition.mix import include_mix
 from loadtest.drills.definition.step_list import UNREADABLE_STEP
+from loadtest.drills.definition.thresholds import NEED_NO_STEP, OF_CLUSTERS, OF_LOAD_TESTS
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.command import Command
 from loadtest.drills.old_drill_files import migrate
@@ -31,9 +33,8 @@ from loadtest.drills.steps.load import Hold, Rate, Steady
 from loadtest.drills.steps.repair import Heal
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.situations import Situation
-from loadtest.own_system.drill.time_limits import fit_timeout, list_conflicts
+from loadtest.own_system.drill.time_limits import fit_timeout
 from loadtest.own_system.sending.capabilities import check_mix, choose_situations, parse_situations
-from loadtest.verdicts.metrics import SHARED_LIMITS
 
 SystemStep = Steady | Hold | Rate | Heal
 """The steps that take only a `LoadContext`."""
@@ -46,10 +47,8 @@ _LOAD_KEYS: Final = {
     *("provoke_percent", "only", "skip"),
 }
 _THRESHOLD_KEYS: Final = {
-    *(SHARED_LIMITS.keys() - {"max_declined_percent"}),  # a decline counts as a refusal
-    *("by_type", "max_backlog_ms", "rto_s", "longest_gap_ms", "longest_wait_ms", "resumed_ms"),
-    *("p99_ms", "steady_p50_ms", "p50_ratio", "p50_after_ms"),
-    *("failed", "unserved", "refused_percent", "strict", "failover"),
+    *(NEED_NO_STEP - OF_CLUSTERS),
+    *("by_type", "resumed_ms", "p50_ratio", "p50_after_ms", "strict", *OF_LOAD_TESTS),
 }
 
 
@@ -99,7 +98,7 @@ def load(
             if "longest_s" not in raw:
                 longest_s = fit_timeout(drill, recover_s, has_operations=bool(operations))
                 drill = replace(drill, longest_s=longest_s)
-            for conflict in list_conflicts(drill, operations):
+            for conflict in likely_mistakes(drill):
                 problems.add(conflict)
             problems.raise_if_any()
     except InputError as problem:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final, Self
 
 from msgspec.structs import replace as replace_fields
@@ -18,8 +18,12 @@ from loadtest.drills.faults.command import Command
 from loadtest.drills.prometheus.plots import check_queries, fetch_plot, list_queries
 from loadtest.drills.runner import DrillRunner, RunOptions
 from loadtest.drills.steps.base import Step
+from loadtest.drills.verdict.measurement import find_conditions
+from loadtest.drills.verdict.record import read_history
+from loadtest.drills.verdict.summary import summarise_events
 from loadtest.evidence.charges import Checkpoint, SystemFile
 from loadtest.evidence.commands import COMMANDS, RecordedCommand, record_commands
+from loadtest.evidence.customers import find_open_outage_ms
 from loadtest.evidence.events import EventLog, OperationsPlanned, SituationsPlanned, Stopped
 from loadtest.evidence.losses import list_commands
 from loadtest.evidence.operations import State, list_states
@@ -80,7 +84,7 @@ class SystemContext:
 
 
 class SystemDrillRunner(DrillRunner):
-    """Sends exactly the drill's rate, because a calibration would send three times as much."""
+    """Injects the faults with the user's commands, and lists the charges in place of ledgers."""
 
     _nemesis: CommandNemesis
     _plan: LoadPlan
@@ -100,9 +104,10 @@ class SystemDrillRunner(DrillRunner):
         limits: SafetyLimits,
     ) -> None:
         clock = Clock()
-        super().__init__(drill, clock, replace(run_options, fitted=True, exact=True), reporter)
+        super().__init__(drill, clock, run_options, reporter)
         self._load.rate_remedy = _RATE_REMEDY
         self._load.is_rate_required = not drill.is_only_provoking
+        self._load.find_partial_outage_ms = self._find_partial_outage_ms
         self._system = system
         self._limit_s = (drill.thresholds.longest_gap_ms or 0.0) / 1000
         self._served_at_s = 0.0
@@ -146,7 +151,7 @@ class SystemDrillRunner(DrillRunner):
         return self._system.file
 
     def _refuses_by_design(self) -> bool:
-        """A decline is recorded as a refusal, and the threshold `refused_percent` judges it."""
+        """A decline is recorded as a refusal, and the limit on errors judges it."""
         return True
 
     def _prepare(self) -> None:
@@ -190,6 +195,15 @@ class SystemDrillRunner(DrillRunner):
             except (InputError, HistoryError) as problem:  # no reason to leave out a rollback
                 self._log.add(Stopped(f"the charges before {name} are unknown: {problem}"))
         self._load.hold(_RUN_UP_S)
+
+    def _find_partial_outage_ms(self) -> float | None:
+        """Ask the history so far whether a repair now would count as having ended an outage."""
+        history = read_history(self.folder)
+        events = self._log.events
+        conditions = find_conditions(
+            self._system.file, self._drill.thresholds, summarise_events(events), events, history
+        )
+        return find_open_outage_ms(history, conditions, self._clock.now_ms())
 
     def _announce_operation(self, is_done: bool) -> None:
         """Let the terminals refund and capture earlier payments, if their mix has such requests."""

@@ -1,16 +1,16 @@
-"""Derives the time limits of a drill on a user's own system from the drill, and finds conflicts.
+"""Derives the time limits of a drill on a user's own system from the drill.
 
 A limit that ends a drill before its own thresholds do would spend a failover without a verdict.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from typing import Final
 
 from deploy.inputs.values import InputError
 from loadtest.drills.control.guard import SafetyLimits
-from loadtest.drills.definition.drill import Drill, likely_mistakes
+from loadtest.drills.definition.drill import Drill
 from loadtest.drills.faults.command import Command
 from loadtest.drills.steps.load import Hold, Steady
 from loadtest.drills.steps.repair import Heal
@@ -44,6 +44,8 @@ def fit_timeout(drill: Drill, recover_s: float, *, has_operations: bool = False)
     """Return a `longest_s` that leaves time for the waits, and for each fault's commands."""
     waits_s = sum(step.for_s for step in drill.steps if isinstance(step, Hold | Steady))
     commands = sum(isinstance(step, Command) for step in drill.steps)
+    # A fault may be held for the whole downtime limit.
+    waits_s += commands * (drill.thresholds.longest_gap_ms or 0.0) / 1000
     # `inject`, `repair` and the recovery may each take `recover_s`.
     needed_s = waits_s + 3 * recover_s * commands + _TO_STEADY_S * max(1, commands)
     if has_operations and commands > 1:
@@ -51,21 +53,6 @@ def fit_timeout(drill: Drill, recover_s: float, *, has_operations: bool = False)
         # calls, for missing bookings, for answers to its repeats, and for their charges.
         needed_s += waits_s + (4 * recover_s + _TO_STEADY_S) * (commands - 1)
     return max(drill.longest_s, needed_s)
-
-
-def list_conflicts(drill: Drill, operations: Collection[str]) -> Iterator[str]:
-    """Yield each reason why a drill cannot show what it asks for."""
-    yield from likely_mistakes(drill)
-    if not drill.thresholds.failover:
-        return
-    limit_ms, holds_s = drill.thresholds.longest_gap_ms, list_holds(drill, operations)
-    if limit_ms is None or not holds_s:
-        yield "thresholds.failover needs a fault with a repair, and max_downtime_ms"
-    elif 1000 * min(holds_s) <= limit_ms:
-        yield (
-            f"thresholds.failover: a fault of {min(holds_s):g} s would be repaired before a "
-            f"failover is due; raise hold_s above the downtime limit of {limit_ms / 1000:g} s"
-        )
 
 
 def fit_limits(
@@ -87,5 +74,5 @@ def fit_limits(
     usual = SafetyLimits()
     return SafetyLimits(
         abort_after_s or max(usual.abort_after_s, limit_s + _MARGIN_S),
-        repair_after_s or max(usual.repair_after_s, recover_s + hold_s + _MARGIN_S),
+        repair_after_s or max(usual.repair_after_s, recover_s + hold_s + limit_s + _MARGIN_S),
     )

@@ -31,8 +31,13 @@ from loadtest.evidence.charges import (
     PREFIX_LENGTH,
 )
 from loadtest.evidence.notes import SCENARIO_NOTE
-from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM, UNANSWERED_REPEAT
-from loadtest.evidence.situations import ABOUT_ACCOUNTS, MAX_FOLLOW_UP_WAIT_S, situation_of
+from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
+from loadtest.evidence.situations import (
+    ABOUT_ACCOUNTS,
+    MAX_FOLLOW_UP_WAIT_S,
+    UNANSWERED_REPEAT,
+    situation_of,
+)
 from loadtest.load.meter import Meter, time_held_ms
 from loadtest.load.plan import LoadPlan, SystemPlan, new_tag
 from loadtest.load.traffic import Action

@@ -31,7 +31,7 @@ from loadtest.drills.definition import drill as drills
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.runner import RunOptions
 from loadtest.drills.series import DrillNotRun, attempt
-from loadtest.drills.verdict.result import DrillVerdict
+from loadtest.drills.verdict.result import RunResult
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.markdown import Markers, markdown
 from loadtest.runs.progress import ProgressReporter
@@ -100,7 +100,7 @@ class TrialResult:
         return self.ruling is Ruling.FAIL and mutant.checker in self.detected_by
 
 
-def evaluate(trial: Trial, verdict: DrillVerdict, seconds: float) -> TrialResult:
+def evaluate(trial: Trial, verdict: RunResult, seconds: float) -> TrialResult:
     """Build a mutation trial's result: the drill's verdict, failed checkers and reason."""
     failed = {each.checker: each for each in verdict.findings if each.verdict is Verdict.FAIL}
     wanted = trial.mutant.checker if trial.mutant is not None else next(iter(failed), "")

@@ -32,7 +32,7 @@ from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.load import MeasureCapacity
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.checks import Measurements
-from loadtest.drills.verdict.result import DrillVerdict, Row, RunSummary, compute_verdict
+from loadtest.drills.verdict.result import Row, RunResult, RunSummary, compute_verdict
 from loadtest.evidence.events import CutoverStepDone, EventLog, LoadFitted
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Usage
@@ -76,7 +76,7 @@ def test_drill_show_prints_a_file_that_loads_as_the_same_drill(tmp_path: Path) -
 class FakeDrillRunner:
     """Replaces `run_drill`: calls `before_verdict`, then returns the next of `rulings`."""
 
-    def __init__(self, folder: Path, sealed: DrillVerdict, rulings: list[Ruling]) -> None:
+    def __init__(self, folder: Path, sealed: RunResult, rulings: list[Ruling]) -> None:
         self.folder = folder
         self.sealed = sealed
         self.rulings = rulings
@@ -95,7 +95,7 @@ class FakeDrillRunner:
         self.before_verdict()
         ruling = self.rulings.pop(0)
         rows = (Row(self.row, "何", "3 ms"),)
-        verdict = DrillVerdict(ruling, rows, self.sealed.findings, self.sealed.figures)
+        verdict = RunResult(ruling, rows, self.sealed.findings, self.sealed.figures)
         return DrillResult(verdict, self.folder)
 
 

@@ -7,8 +7,11 @@ import pytest
 from loadtest.cli import report
 from loadtest.client.history import Mark
 from loadtest.client.history_file import Recorder
-from loadtest.gate.result import HISTORY, Criteria, evaluate, seal
-from loadtest.load.verdict import LoadThresholds
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.evaluation import evaluate_folder
+from loadtest.drills.verdict.record import seal_load_test
+from loadtest.gate.unfinished import HISTORY
 from tests.compatibility.command_line import kessai
 from tests.loadtest.gate.test_gate import MANIFEST, STEADY, WORKLOAD
 
@@ -42,8 +45,8 @@ def failed_load_test(state):
     with Recorder(folder / HISTORY) as history:
         history.write(Mark("load began", 0))
         history.write(Mark("arrivals stopped", 1000))
-    criteria = Criteria(WORKLOAD, STEADY, LoadThresholds())
-    seal(folder, criteria, evaluate(folder, criteria), MANIFEST)
+    criteria = Criteria(WORKLOAD, STEADY, Thresholds())
+    seal_load_test(folder, criteria, evaluate_folder(folder, criteria), MANIFEST)
 
 
 def test_report_of_latest_shows_a_failed_load_test_instead_of_an_older_pass(failed_load_test):

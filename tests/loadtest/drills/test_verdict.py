@@ -25,7 +25,7 @@ from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.request_rows import describe_responses
 from loadtest.drills.verdict.result import (
-    DrillVerdict,
+    RunResult,
     RunSummary,
     compute_verdict,
     summarise_events,
@@ -157,12 +157,12 @@ def ruling(
     measured: Figures | None = None,
     findings: tuple[Finding, ...] = PASSED,
     **summary: Any,
-) -> DrillVerdict:
+) -> RunResult:
     measurements = Measurements(measured or figures(), replace(SUMMARY, **summary), findings)
     return compute_verdict(limits, measurements)
 
 
-def bad_rows(verdict: DrillVerdict) -> list[str]:
+def bad_rows(verdict: RunResult) -> list[str]:
     return [row.what for row in verdict.rows if row.good is False]
 
 

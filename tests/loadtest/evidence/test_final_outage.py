@@ -5,15 +5,18 @@ from msgspec.structs import replace
 
 from loadtest.client.history import Mark, Result, gathered
 from loadtest.client.history_file import Recorder
-from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.definition.thresholds import Thresholds
 from loadtest.drills.verdict.checks import Measurements
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.evaluation import evaluate_folder
+from loadtest.drills.verdict.record import seal_load_test
 from loadtest.drills.verdict.result import RunSummary, compute_verdict
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import format2
 from loadtest.evidence.events import Healed, Injected
 from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
-from loadtest.load.verdict import LoadThresholds, check_thresholds
+from loadtest.gate.unfinished import HISTORY
 from loadtest.reports.build import gap_ended
 from loadtest.reports.model import DowntimeEnd
 from tests.loadtest.evidence.test_metrics import request
@@ -45,7 +48,7 @@ def test_request_stalled_at_the_end_of_the_load_counts_as_downtime():
 def test_outage_without_recovery_fails_any_downtime_threshold(result):
     figures = measure(gathered(run(9_800, 10_100, result)))
     assert (figures.downtime_ongoing, figures.longest_gap_ms) == (True, 300)
-    (check,) = check_thresholds(figures, LoadThresholds(max_gap_ms=1e9), defaults=False)
+    (check,) = check_thresholds(figures, Thresholds(max_downtime_ms=1e9), defaults=False)
     assert check.ruling is Ruling.FAIL
     measured = Measurements(figures, RunSummary(), ())
     assert compute_verdict(Thresholds(longest_gap_ms=1e9), measured).rows[0].good is False
@@ -84,7 +87,12 @@ def test_load_test_recheck_uses_the_downtime_rule_of_the_recorded_format_version
     with Recorder(tmp_path / HISTORY) as recorder:
         for line in run(9_000, 17_000):
             recorder.write(line)
-    criteria = Criteria(WORKLOAD, STEADY, LoadThresholds(max_gap_ms=3_000))
-    seal(tmp_path, criteria, evaluate(tmp_path, criteria, number), replace(MANIFEST, format=number))
-    verified = recheck(tmp_path)
+    criteria = Criteria(WORKLOAD, STEADY, Thresholds(max_downtime_ms=3_000))
+    seal_load_test(
+        tmp_path,
+        criteria,
+        evaluate_folder(tmp_path, criteria, number),
+        replace(MANIFEST, format=number),
+    )
+    verified = verify(tmp_path)
     assert (verified.holds, verified.now) == (True, ruling)

@@ -14,6 +14,12 @@ from loadtest.cli.output import load_verdict_lines
 from loadtest.client.history import Intent, Mark, Reply, Result, ResultRecord, gathered
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.baseline import Workload, check_regressions, read_baseline
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.evaluation import evaluate_folder
+from loadtest.drills.verdict.record import seal_load_test
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.cluster_health import (
     CLUSTER_HEALTH,
@@ -25,13 +31,12 @@ from loadtest.evidence.events import EventLog, Stopped
 from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate import ramp
-from loadtest.gate.baseline import Workload, check_regressions, read_baseline
-from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
+from loadtest.gate.unfinished import HISTORY
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
-from loadtest.load.verdict import LoadThresholds, display
 from loadtest.reports import load_test
 from loadtest.runs.seal import write_json
+from loadtest.verdicts.text import display
 from tests.loadtest.load.test_load_results import queued
 from tests.loadtest.load.test_traffic_files import EXAMPLES
 
@@ -69,10 +74,10 @@ def run(tmp_path):
                         reply = Reply(key, 2, code, "", "", 0, None, 0, 0, "")
                         last = msgspec.structs.replace(last, result=Result.DECLINED, reply=reply)
                     history.write(last)
-        wanted = Criteria(WORKLOAD, profile, LoadThresholds(**limits or {}), **criteria)
-        outcome = evaluate(tmp_path, wanted)
-        seal(tmp_path, wanted, outcome, MANIFEST)
-        assert recheck(tmp_path).holds
+        wanted = Criteria(WORKLOAD, profile, Thresholds(**limits or {}), **criteria)
+        outcome = evaluate_folder(tmp_path, wanted)
+        seal_load_test(tmp_path, wanted, outcome, MANIFEST)
+        assert verify(tmp_path).holds
         return outcome
 
     return run
@@ -109,7 +114,7 @@ def test_degraded_cluster_is_stated_everywhere_and_fails_only_on_request(
     assert rate.startswith("PASS: The system served")
     expected = f"the longest downtime was 0.05 s. {result.degradation}."
     assert health.lower() == (expected if remark else "")
-    assert (result.degradation in recheck(tmp_path).notes) is bool(remark)
+    assert (result.degradation in verify(tmp_path).notes) is bool(remark)
     load_test.write(load_test.read(tmp_path), out := tmp_path / "report.html")
     assert result.cluster.describe() in out.read_text().lower()
 
@@ -143,7 +148,7 @@ def test_load_test_fails_if_an_acquirer_leaves_payments_undecided(run, code):
 def test_ramp_step_that_builds_a_backlog_is_not_counted_as_sustained():
     """A load level counts as sustained only if the cluster keeps up without a growing queue."""
     history = gathered(queued(3 * [10] + 3 * [20] + 3 * [30], capacity=18))
-    steps, _ = ramp.judge_steps(history, measure(history), RAMP, LoadThresholds())
+    steps, _ = ramp.judge_steps(history, measure(history), RAMP, Thresholds())
     assert ramp.sustained_rate(steps) == 10
     assert [round(each.served_per_s) for each in steps] == [10, 18, 18]
 
@@ -152,12 +157,12 @@ def test_ramp_step_that_builds_a_backlog_is_not_counted_as_sustained():
 def test_ramp_step_that_had_hardly_begun_is_left_out(stopped_ms, count):
     history = gathered(queued(3 * [10] + 3 * [20] + 3 * [30], capacity=18))
     figures = replace(measure(history), stopped_ms=measure(history).began_ms + stopped_ms)
-    steps, _ = ramp.judge_steps(history, figures, RAMP, LoadThresholds())
+    steps, _ = ramp.judge_steps(history, figures, RAMP, Thresholds())
     assert len(ramp.without_sliver(steps, figures, RAMP)) == count
 
 
 def test_load_ramp_stops_on_lasting_saturation_but_not_on_a_spike():
-    detector = ramp.SaturationDetector(LoadThresholds())
+    detector = ramp.SaturationDetector(Thresholds())
     seconds = [Progress(n, 9, 1, 1 if n == 6 else 900, 0, 0, 0) for n in range(1, 11)]
     assert [each.at_s for each in seconds if detector.is_saturated(each)] == [10]
 
@@ -203,9 +208,7 @@ def test_load_test_fails_if_it_has_more_declines_than_the_baseline_run(run, tmp_
     declining = replace(run().figures, payments_approved=1)
     checks = map(
         display,
-        check_regressions(
-            read_baseline(tmp_path, WORKLOAD), declining, None, LoadThresholds(), None
-        ),
+        check_regressions(read_baseline(tmp_path, WORKLOAD), declining, None, Thresholds(), None),
     )
     assert [c.name for c in checks if c.ruling is Ruling.FAIL] == ["declined against the baseline"]
 
@@ -226,7 +229,7 @@ def test_an_edited_verdict_is_detected_even_with_a_new_manifest(run, tmp_path):
     verdict = tmp_path / "verdict.json"
     verdict.write_text(verdict.read_text().replace('"fail"', '"pass"'))
     bundle.seal(tmp_path, MANIFEST)
-    assert not recheck(tmp_path).holds
+    assert not verify(tmp_path).holds
 
 
 @pytest.mark.parametrize("number", [2, 3, 4, 5])
@@ -235,7 +238,7 @@ def test_stored_load_test_evidence_of_each_format_passes_verification(tmp_path, 
         for member in archive:
             (tmp_path / member.name).write_bytes(archive.extractfile(member).read())
     assert bundle.read_manifest(tmp_path).format == number
-    verified = recheck(tmp_path)
+    verified = verify(tmp_path)
     assert (verified.holds, verified.now, len(verified.findings)) == (True, Ruling.PASS, 6)
 
 
@@ -248,7 +251,7 @@ def test_load_replay_writes_json_junit_and_verifiable_evidence(cli_harness):
     assert json.loads(done.stdout)["totals"]["CREDIT SALE"] == [2, 6060]
     failed = ElementTree.parse(junit).findall(".//testcase[failure]")
     assert [each.get("name") for each in failed] == ["p50"]
-    assert recheck(next(cli_harness.home.glob("load/*"))).holds
+    assert verify(next(cli_harness.home.glob("load/*"))).holds
     assert cli_harness.run("load", "--rate", "x", "--junit", str(junit)).exit_code == 2
     assert ElementTree.parse(junit).getroot().attrib.items() >= {("tests", "1"), ("errors", "1")}
 

@@ -20,11 +20,15 @@ from loadtest.client.history import (
 )
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.baseline import Baseline, read_baseline
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.evaluation import evaluate_folder
+from loadtest.drills.verdict.record import seal_load_test
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import REMEDIES, Limit
-from loadtest.gate.baseline import Baseline, read_baseline
-from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
-from loadtest.load.verdict import LoadThresholds
+from loadtest.gate.unfinished import HISTORY
 from loadtest.reports.figure_rows import to_row
 from loadtest.verdicts.checks import Status, compare
 from loadtest.verdicts.metrics import Metric
@@ -88,10 +92,10 @@ def assert_printed_once(result):
 def run(tmp_path):
     def run(trouble, machine=IDLE, profile=STEADY, unsent=0, criteria=None, **limits):
         write_run(tmp_path, profile, trouble, machine, unsent)
-        wanted = Criteria(WORKLOAD, profile, LoadThresholds(**limits), **criteria or {})
-        result = evaluate(tmp_path, wanted)
-        seal(tmp_path, wanted, result, MANIFEST)
-        assert recheck(tmp_path).holds
+        wanted = Criteria(WORKLOAD, profile, Thresholds(**limits), **criteria or {})
+        result = evaluate_folder(tmp_path, wanted)
+        seal_load_test(tmp_path, wanted, result, MANIFEST)
+        assert verify(tmp_path).holds
         assert bool(result.reason) == (result.ruling is Ruling.INCONCLUSIVE)
         assert_printed_once(result)
         return result
@@ -163,7 +167,7 @@ def test_only_measured_delay_excuses_steps_that_missed_a_limit(run, trouble, rul
 
 
 def test_last_line_names_the_limit_of_a_ramp_that_reached_its_minimum_rate(run):
-    result = run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP, max_gap_ms=200)
+    result = run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP, max_downtime_ms=200)
     *rows, last = load_verdict_lines(result)
     assert re.fullmatch(r"  highest sustained rate .*\)", rows[0])
     assert re.fullmatch("  downtime .* inconclusive", rows[2])
@@ -215,7 +219,7 @@ def test_held_back_run_fails_for_timeouts_although_they_were_resolved(tmp_path):
     key = Request("M", "T", 1, 0, type=Type.SALE).key
     with Recorder(tmp_path / HISTORY) as history:
         history.write(ResultRecord("T0/0", key, Result.OK, 0, 0, 10_500, 9, ""))
-    result = evaluate(tmp_path, Criteria(WORKLOAD, STEADY, LoadThresholds(max_error_percent=0)))
+    result = evaluate_folder(tmp_path, Criteria(WORKLOAD, STEADY, Thresholds(max_error_percent=0)))
     assert (result.figures.unknown_at_end, result.ruling) == (0, Ruling.FAIL)
 
 
@@ -361,9 +365,9 @@ def test_outage_fails_against_a_baseline_and_cannot_be_one(run, tmp_path, profil
 
 def test_earlier_evidence_keeps_the_rules_of_its_format(tmp_path):
     write_run(tmp_path, STEADY, lambda at: LATE_GENERATOR, IDLE, 0)
-    criteria = Criteria(WORKLOAD, STEADY, LoadThresholds(max_p99_ms=100))
-    assert evaluate(tmp_path, criteria, 4).ruling is Ruling.FAIL
-    assert evaluate(tmp_path, replace(criteria, interrupted=True)).reason
+    criteria = Criteria(WORKLOAD, STEADY, Thresholds(max_p99_ms=100))
+    assert evaluate_folder(tmp_path, criteria, 4).ruling is Ruling.FAIL
+    assert evaluate_folder(tmp_path, replace(criteria, interrupted=True)).reason
 
 
 @pytest.mark.soak(ci=True)

@@ -5,8 +5,8 @@ from click.testing import CliRunner
 
 from loadtest.cli.load import load
 from loadtest.client.history import Result
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.result import recheck
 from loadtest.reports.load_text import conclude_load_test
 from loadtest.reports.tiles import list_load_tiles
 from loadtest.verdicts.metrics import Metric
@@ -29,7 +29,7 @@ def test_backlog_is_that_of_a_drill_with_the_same_requests(tmp_path, requests):
     assert result.backlog.longest_ms == pytest.approx(drill.longest_ms, abs=20)
     assert result.backlog.final_wait_ms == drill.final_wait_ms
     assert ("backlog" in conclude_load_test(result).en) is (drill.longest_ms > 1000)
-    assert recheck(tmp_path).holds
+    assert verify(tmp_path).holds
 
 
 @pytest.mark.parametrize("first", [0, 50])

@@ -8,11 +8,12 @@ import pytest
 from loadtest.bench import verdict
 from loadtest.client import history_file
 from loadtest.client.scratch import IN_MEMORY
-from loadtest.gate.baseline import Workload
-from loadtest.gate.result import Criteria, evaluate
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.baseline import Workload
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.evaluation import evaluate_folder
 from loadtest.load.peak_period import find_busiest
 from loadtest.load.schedule import Profile
-from loadtest.load.verdict import LoadThresholds
 from loadtest.runs.seal import EVENTS
 from tests.loadtest.damaged_evidence import write_damaged_evidence
 
@@ -24,17 +25,16 @@ def test_result_from_disk_equals_that_in_memory_on_a_full_disk(tmp_path, monkeyp
     criteria = Criteria(
         Workload(name, 40, 20, 4, ""),
         Profile(name, "", 40, 20, 4, (0.5, 0.8, 1.0)),
-        LoadThresholds(max_p99_ms=100),
-        exact_rate=True,
+        Thresholds(max_p99_ms=100),
         verify=True,
         totals={},
     )
     assert history_file.scan(tmp_path).scratch is not IN_MEMORY
-    from_disk = evaluate(tmp_path, criteria)
+    from_disk = evaluate_folder(tmp_path, criteria)
     full = shutil.disk_usage(tmp_path)._replace(free=0)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: full)
     assert history_file.scan(tmp_path).scratch is IN_MEMORY
-    assert evaluate(tmp_path, criteria) == from_disk
+    assert evaluate_folder(tmp_path, criteria) == from_disk
 
 
 @pytest.mark.parametrize("span_ms", [0, 5, 40, float("inf")])

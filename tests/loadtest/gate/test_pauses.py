@@ -3,8 +3,8 @@
 import pytest
 
 from loadtest.client.history import Stall
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.result import recheck
 from loadtest.reports import load_test
 from tests.loadtest.invented_runs import Sent, judge_drill, judge_load, sales
 
@@ -24,7 +24,7 @@ def test_passing_load_names_the_pause_in_both_languages(tmp_path):
     load_test.write(load_test.read(run), page)
     assert page.read_text().count(warning) == 1
     assert "3,900 ms は、負荷生成側" in page.read_text()
-    assert recheck(run).holds
+    assert verify(run).holds
 
 
 def test_drill_names_the_pause():

@@ -7,14 +7,18 @@ import pytest
 from loadtest.client.history import Result
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Type
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.baseline import Workload
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.evaluation import evaluate_folder
+from loadtest.drills.verdict.record import seal_load_test
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate import ramp
-from loadtest.gate.baseline import Workload
-from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
+from loadtest.gate.unfinished import HISTORY
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
-from loadtest.load.verdict import LoadThresholds
 from loadtest.reports import load_test
 from loadtest.reports.request_tables import step_table
 from loadtest.verdicts.checks import Status
@@ -37,11 +41,11 @@ def run(tmp_path):
         with Recorder(tmp_path / HISTORY) as history:
             for line in list_lines(requests, stopped_ms):
                 history.write(line)
-        criteria = Criteria(Workload("ramp", 30, 9, 1, ""), RAMP, LoadThresholds(**limits))
-        result = evaluate(tmp_path, criteria, evidence_format)
+        criteria = Criteria(Workload("ramp", 30, 9, 1, ""), RAMP, Thresholds(**limits))
+        result = evaluate_folder(tmp_path, criteria, evidence_format)
         manifest = bundle.Manifest("load", "", "", 1, {}, format=evidence_format)
-        seal(tmp_path, criteria, result, manifest)
-        assert recheck(tmp_path).holds
+        seal_load_test(tmp_path, criteria, result, manifest)
+        assert verify(tmp_path).holds
         return result
 
     return run
@@ -158,7 +162,7 @@ def test_forged_condition_of_a_step_is_found_after_resealing(run, tmp_path):
     verdict["steps"][-1]["missed"][0]["value"] = 101
     (tmp_path / "verdict.json").write_text(json.dumps(verdict))
     bundle.seal(tmp_path, bundle.read_manifest(tmp_path))
-    assert not recheck(tmp_path).holds
+    assert not verify(tmp_path).holds
 
 
 def test_limits_of_format_10_still_cover_the_whole_run(run):
@@ -180,6 +184,6 @@ def test_limits_of_format_10_still_cover_the_whole_run(run):
     ],
 )
 def test_ramp_is_not_stopped_while_its_steps_may_be_sustained(limits, is_stopped):
-    detector = ramp.SaturationDetector(LoadThresholds(**limits))
+    detector = ramp.SaturationDetector(Thresholds(**limits))
     seconds = [Progress(at_s, 97, 10, 200, 0, 0, 0, undecided=3) for at_s in range(1, 11)]
     assert any(map(detector.is_saturated, seconds)) is is_stopped

@@ -13,7 +13,8 @@ import pytest
 from click.testing import CliRunner
 
 from kessai import main
-from loadtest.gate.result import HISTORY, recheck
+from loadtest.drills.verdict.verify import verify
+from loadtest.gate.unfinished import HISTORY
 from tests.loadtest.load.test_load import FEW, has_exited, load_command
 from tests.waiting import LIMIT_S, until
 
@@ -79,7 +80,7 @@ def test_run_whose_output_closes_is_drained_and_sealed(start, cli_harness, signa
     assert load.wait(LIMIT_S) == 130
     assert "interrupted" in reason_in_report()
     assert not cli_harness.histories()[0].unresolved()
-    assert recheck(folder).holds
+    assert verify(folder).holds
 
 
 @SLOW
@@ -100,7 +101,7 @@ def test_run_that_loses_a_process_is_sealed_as_unfinished(start, workers, victim
     assert "completed payments" in load.communicate(timeout=LIMIT_S)[0]
     assert load.returncode == 2
     assert "exited" in reason_in_report() or "lost" in reason_in_report()
-    assert recheck(folder).holds
+    assert verify(folder).holds
 
 
 @SLOW

@@ -10,7 +10,7 @@ import pytest
 from deploy.cli.monitoring import PORT_OR_ADDRESS
 from loadtest.cli.load_metrics import offer_final_counts, serving_metrics
 from loadtest.client.history import Result, Unsent
-from loadtest.gate.result import HISTORY
+from loadtest.gate.unfinished import HISTORY
 from loadtest.load import live_metrics
 from loadtest.load.live_metrics import LoadMetrics
 from tests.compatibility.command_line import kessai

@@ -28,7 +28,6 @@ from loadtest.client.history_file import Recorder
 from loadtest.client.request import Call, Request, following
 from loadtest.drills.control.survey import service_probes
 from loadtest.evidence.attribution import Stage, attribute
-from loadtest.evidence.interference import LIMITING_SHARE
 from loadtest.evidence.metrics import measure
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.meter import Meter
@@ -371,7 +370,7 @@ async def test_generator_has_a_share_of_the_latency_only_if_it_is_behind(late_ms
     result = ResultRecord("T/1", "key", Result.OK, 1000, 1000 + late_ms, 1004 + late_ms, 1, "")
     meter.count(Request("M", "T", 1, 1), result, ready_ms=1000)
     share = meter.take_progress(waiting=100, unknown=0).generator_share
-    assert (share >= LIMITING_SHARE) is is_behind
+    assert (share >= 0.25) is is_behind
 
 
 async def test_load_ends_with_the_error_if_a_request_cannot_be_recorded(fake_api, plan):

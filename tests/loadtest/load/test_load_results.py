@@ -25,13 +25,14 @@ from deploy.topology import find
 from kessai_client.call import describe_resolution
 from loadtest.client.history import Intent, Mark, Result, ResultRecord, Unsent, gathered
 from loadtest.client.services import Service
+from loadtest.drills.definition.thresholds import Thresholds
 from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import CATALOGUE, Profile
 from loadtest.load.traffic import TrafficGenerator
-from loadtest.load.verdict import LoadThresholds, check, error_percent, served_share
 from loadtest.reports.load_text import list_counts
+from loadtest.verdicts.metrics import error_percent
 from node.api import errors
 from node.ledger.validation import FieldProblem
 from tests.loadtest.load.test_load import FEW, is_serving_http, load_command
@@ -54,7 +55,7 @@ def ruling(results, *, profile="", heard=lambda due_ms: due_ms + 10, unsent=0, *
     if profile:
         shape = replace(CATALOGUE[profile], duration_s=len(results) / 10)
         served = served_share(history, figures, shape)
-    return worst(each.ruling for each in check(figures, LoadThresholds(**limits), served))
+    return worst(each.ruling for each in check(figures, Thresholds(**limits), served))
 
 
 @pytest.mark.parametrize("results", [[], REFUSED, [Result.UNKNOWN], [Result.DECLINED]])

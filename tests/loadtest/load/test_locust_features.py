@@ -19,7 +19,7 @@ from deploy.clusters.directory import directory
 from deploy.local.open import Kind, opened
 from deploy.topology import find
 from loadtest.client.history_file import read
-from loadtest.gate.result import recheck
+from loadtest.drills.verdict.verify import verify
 from tests.loadtest.load.test_load import LOAD_SCRIPT
 from tests.loadtest.load.test_load_real import write_topology
 from tests.ports import free_port
@@ -390,7 +390,7 @@ def test_feature_under_load_and_under_plain_locust(name, topology, tmp_path):
     evidence = Path(json.loads(scheduled.stdout)["evidence"])
     assert f"seen: {case.seen}\n" in (evidence / "locust.log").read_text()
     assert f"seen: {case.seen}\n" in plain.stdout
-    assert recheck(evidence).holds
+    assert verify(evidence).holds
 
 
 @pytest.mark.parametrize(

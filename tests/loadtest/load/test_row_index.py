@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from loadtest.cli.report import report as report_command
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.replay_rows import REPLAY_ROWS, FileRow, find_rows, read_header
-from loadtest.gate.result import recheck
 from loadtest.load.plan import LoadPlan
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.replay.row_index import name_rows, save_index
@@ -150,7 +150,7 @@ def test_load_names_rows_in_its_outputs_and_in_a_report_without_the_file(cli_har
         {"line": 3, "id": "B", "terminal": "T2", "time": "12:00:30"},
     ]
     assert re.search(r" 2 +<img src=x> +\[red]店 +12:00:00 ", done.stderr)
-    assert recheck(next(home.glob("load/*"))).holds
+    assert verify(next(home.glob("load/*"))).holds
     reported = CliRunner().invoke(
         report_command, [result["evidence"], "--out", str(home / "r.html")]
     )

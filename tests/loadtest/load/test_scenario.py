@@ -13,7 +13,7 @@ import pytest
 
 from loadtest.client.request import Type
 from loadtest.client.services import Service
-from loadtest.gate.result import recheck
+from loadtest.drills.verdict.verify import verify
 from loadtest.load.scenario.loader import assign_classes
 from loadtest.load.traffic import TrafficGenerator
 from tests.compatibility.command_line import run_in_process
@@ -75,7 +75,7 @@ def test_scenario_chooses_the_requests_and_the_schedule_their_number(run, cli_ha
     assert kinds == {(Type.SALE, 250_000): 10, (Type.REFUND, 100): 10}
     evidence = Path(json.loads(done.stdout)["evidence"])
     assert (evidence / "locust.log").read_text().count("terminal stopped") == 4
-    assert recheck(evidence).holds
+    assert verify(evidence).holds
 
 
 @pytest.mark.soak(ci=True)
@@ -105,7 +105,7 @@ def test_exception_stops_and_fails_the_run_and_names_its_line(
         "scenario"
     ]
     assert f"shop.py:7: {error}" in (cli_harness.home / "load.xml").read_text()
-    assert recheck(Path(json.loads(done.stdout)["evidence"])).holds
+    assert verify(Path(json.loads(done.stdout)["evidence"])).holds
 
 
 @SLOW
@@ -122,7 +122,7 @@ def test_failure_after_the_load_is_shown_beside_every_threshold(run, cli_harness
         assert rulings[name] == "fail"
         assert re.search(rf"\n  {name.split()[0]} .* failed\n", done.stderr)
         assert f'name="{name}"' in (cli_harness.home / "load.xml").read_text()
-    assert recheck(Path(result["evidence"])).holds
+    assert verify(Path(result["evidence"])).holds
 
 
 @SLOW

@@ -14,7 +14,7 @@ from loadtest.client.history_file import Recorder, scan
 from loadtest.evidence import bundle
 from loadtest.evidence.charges import CHARGES, LISTING, SYSTEM, Kind, Listing, SystemFile
 from loadtest.evidence.events import EventLog, Healed, Injected
-from loadtest.evidence.outcomes import UNANSWERED_REPEAT
+from loadtest.evidence.situations import UNANSWERED_REPEAT
 from loadtest.load.plan import SystemPlan
 from loadtest.own_system.books import jobs, listing
 from loadtest.own_system.books import system as own_system

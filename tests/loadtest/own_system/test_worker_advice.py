@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from loadtest.client.history import GeneratorSample, gathered
+from loadtest.drills.verdict.advice import advise_workers
 from loadtest.evidence.usage import Limit, summarise_usage
-from loadtest.gate.advice import advise_workers
 
 
 @pytest.mark.parametrize(

@@ -14,13 +14,14 @@ from kessai_client.records import Exchange, NodeStages
 from loadtest.client.history import Result, Unsent
 from loadtest.client.request import Call, Request, Type
 from loadtest.client.services import Service, label
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.baseline import read_baseline
+from loadtest.drills.verdict.criteria import Criteria
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.cluster_health import CLUSTER_HEALTH, ClusterHealth, ClusterState
 from loadtest.gate import ramp
-from loadtest.gate.baseline import read_baseline
-from loadtest.gate.result import Criteria, is_load_test, recheck
-from loadtest.gate.unfinished import Started, running
-from loadtest.load.verdict import LoadThresholds
+from loadtest.gate.unfinished import Started, is_load_test, running
 from loadtest.reports import load_test
 from loadtest.reports.latency_text import request_table
 from loadtest.reports.leader_changes import LeaderChange
@@ -156,7 +157,7 @@ def test_run_without_a_payment_shows_no_latency(run, count):
 
 
 def test_unfinished_run_has_figures_but_no_verdict(run):
-    with running(run, Started(MANIFEST, Criteria(WORKLOAD, STEADY, LoadThresholds()))):
+    with running(run, Started(MANIFEST, Criteria(WORKLOAD, STEADY, Thresholds()))):
         write_history(run, sales())
     page = render(run)
     assert 'class="verdict inconclusive"' in page
@@ -185,7 +186,7 @@ def test_forged_reading_is_either_rejected_or_not_shown(run):
     write_json(run / "verdict.json", verdict)
     bundle.seal(run, MANIFEST)
     is_shown = "1.234 ms" in render(run)
-    assert not is_shown or not recheck(run).holds
+    assert not is_shown or not verify(run).holds
 
 
 def test_text_from_the_user_and_the_system_is_escaped(run):

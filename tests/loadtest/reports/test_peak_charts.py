@@ -55,7 +55,7 @@ def test_page_of_a_table_shows_its_hours_and_the_values_under_the_pointer(tmp_pa
 def test_subtitle_and_requested_rate_name_the_peak(tmp_path, name, rate, subtitle, row):
     profile = read_table(tmp_path, "9:00,5\n12:00,10\n13:00,5\n14:00,0\n")
     workload = replace(WORKLOAD, profile=name, rate=rate)
-    judge_load(tmp_path / "run", sales(), profile=profile, workload=workload, exact_rate=True)
+    judge_load(tmp_path / "run", sales(), profile=profile, workload=workload)
     load_test.write(load_test.read(tmp_path / "run"), tmp_path / "report.html")
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert subtitle in page
@@ -63,7 +63,7 @@ def test_subtitle_and_requested_rate_name_the_peak(tmp_path, name, rate, subtitl
 
 
 def test_requested_rate_of_a_steady_load_names_no_peak(tmp_path):
-    rows = list_load_rows(judge_load(tmp_path, sales(), exact_rate=True))
+    rows = list_load_rows(judge_load(tmp_path, sales()))
     assert "requested rate" in [row.label.en for row in rows]
 
 

@@ -20,11 +20,11 @@ from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.events import CapacityMeasured, LoadFitted
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import REMEDIES, Limit
-from loadtest.load.verdict import Check
 from loadtest.reports import load_test, page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from loadtest.reports.junit import junit_xml, load_junit_xml
+from loadtest.verdicts.text import Check
 from tests.loadtest.sample_drill import write_sample_drill
 from tests.loadtest.timed_history import timed_history
 

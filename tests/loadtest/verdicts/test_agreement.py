@@ -10,18 +10,15 @@ from msgspec.structs import replace as changed
 
 from loadtest.checkers import Verdict
 from loadtest.client.services import Service
-from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.definition.thresholds import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import count_expected_undecided
 from loadtest.drills.verdict.checks import Measurements
 from loadtest.drills.verdict.result import RunSummary, compute_verdict
-from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.events import Healed, Injected
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.meter import Meter
-from loadtest.load.verdict import LoadThresholds, list_checks, list_undecided_checks
 from loadtest.verdicts.checks import check_finding, compare
 from loadtest.verdicts.decide import rule
-from loadtest.verdicts.formats import rules_of
 from loadtest.verdicts.metrics import Metric
 from tests.loadtest.drills.test_acquirer_metrics import CARDS_SILENT, LEADER_KILLED, evidence_of
 from tests.loadtest.drills.test_verdict import PASSED, figures
@@ -31,8 +28,8 @@ NO_RESULT = (replace(PASSED[0], verdict=Verdict.UNKNOWN), *PASSED[1:])
 
 def rulings(changes, findings=PASSED, p99_ms=None):
     measured = replace(figures(), **changes)
-    limits = LoadThresholds(max_p99_ms=p99_ms)
-    checks = list_checks(measured, limits, None, rules_of(FORMAT))
+    limits = Thresholds(max_p99_ms=p99_ms)
+    checks = list_checks(measured, limits, None)
     checks += [*list_undecided_checks(measured, limits), *map(check_finding, findings)]
     measurements = Measurements(measured, RunSummary(), findings)
     drill = compute_verdict(Thresholds(p99_ms=p99_ms), measurements)

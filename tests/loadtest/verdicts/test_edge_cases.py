@@ -18,15 +18,17 @@ from loadtest.client.history import (
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
-from loadtest.drills.definition.drill import Thresholds
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.baseline import read_baseline
+from loadtest.drills.verdict.criteria import Criteria
 from loadtest.drills.verdict.evaluation import evaluate_evidence, evaluate_folder
+from loadtest.drills.verdict.record import seal_load_test
 from loadtest.drills.verdict.result import summarise_events
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.events import Steady, Stopped
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.baseline import read_baseline
-from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
-from loadtest.load.verdict import LoadThresholds
+from loadtest.gate.unfinished import HISTORY
 from loadtest.runs.seal import write_json
 from tests.loadtest.drills.test_acquirer_metrics import (
     CARDS,
@@ -86,11 +88,11 @@ def marks(stopped_ms):
 def judge(tmp_path):
     def judge(lines, profile=STEADY, *, exact_rate=False, baseline=None, **limits):
         write_history(tmp_path / HISTORY, [*marks(1000 * profile.duration_s), *lines])
-        thresholds = LoadThresholds(**limits)
+        thresholds = Thresholds(**limits)
         criteria = Criteria(WORKLOAD, profile, thresholds, exact_rate=exact_rate, baseline=baseline)
-        result = evaluate(tmp_path, criteria)
-        seal(tmp_path, criteria, result, MANIFEST)
-        assert recheck(tmp_path).holds
+        result = evaluate_folder(tmp_path, criteria)
+        seal_load_test(tmp_path, criteria, result, MANIFEST)
+        assert verify(tmp_path).holds
         return result.ruling
 
     return judge
@@ -130,12 +132,12 @@ def test_long_wait_for_a_core_counts_in_full(judge, span_ms):
     """The kernel reports a wait when it ends, however many samples were taken meanwhile."""
     lines = sales(lambda at: 3000 <= at < 3400 and {"took_ms": 3405 - at})
     sample = changed(IDLE, at_ms=4000, waits=(CoreWait(3425, span_ms, 400, 400, 400, 400),))
-    assert judge([*lines, sample], max_gap_ms=200) is Ruling.INCONCLUSIVE
+    assert judge([*lines, sample], max_downtime_ms=200) is Ruling.INCONCLUSIVE
 
 
 def test_low_rate_does_not_fail_if_nothing_was_due_at_its_peak(judge):
     burst = replace(STEADY, name="burst", rate=0.5, shape=(0.27, 1, 0.27))
-    assert judge([*sale(1000), *sale(7000)], burst, exact_rate=True) is not Ruling.FAIL
+    assert judge([*sale(1000), *sale(7000)], burst) is not Ruling.FAIL
 
 
 @pytest.mark.parametrize("exact_rate", [False, True])
@@ -178,7 +180,7 @@ def test_time_until_the_retry_after_a_ramp_is_no_downtime(judge, retried_ms):
     times = {"sent_ms": retried_ms, "heard_ms": retried_ms + 5}
     retry = changed(cut_off, result=Result.OK, resolved="after the load, approved", **times)
     lines = [*sales(profile=RAMP), intent, cut_off, Mark("drained", 9500), retry]
-    assert judge(lines, RAMP, max_gap_ms=1000) is Ruling.PASS
+    assert judge(lines, RAMP, max_downtime_ms=1000) is Ruling.PASS
 
 
 @pytest.mark.soak(ci=True)

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from loadtest.client.history import Result, Unsent
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.result import recheck
 from loadtest.load.schedule import Profile
 from loadtest.reports.load_text import conclude_load_test
 from loadtest.reports.tiles import list_load_tiles
@@ -94,12 +94,12 @@ def test_load_without_a_peak_reports_none(tmp_path, profile):
 
 def test_forged_peak_is_rejected(tmp_path):
     judge_load(tmp_path, burst(), profile=BURST)
-    assert recheck(tmp_path).holds
+    assert verify(tmp_path).holds
     verdict = json.loads((tmp_path / "verdict.json").read_text())
     verdict["peak"]["served_per_s"] = 500
     write_json(tmp_path / "verdict.json", verdict)
     bundle.seal(tmp_path, MANIFEST)
-    assert not recheck(tmp_path).holds
+    assert not verify(tmp_path).holds
 
 
 def test_one_unsent_request_does_not_turn_a_chance_shortfall_into_errors(tmp_path):

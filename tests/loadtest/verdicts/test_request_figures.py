@@ -11,8 +11,6 @@ from loadtest.client.scratch.disk import DiskScratch
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.metrics import measure
-from loadtest.gate.result import recheck
-from loadtest.verdicts.formats import rules_of
 from loadtest.verdicts.metrics import PERCENTILES, Metric, error_percent
 from loadtest.verdicts.request_figures import add_up, measure_by_type, measure_over_time
 from tests.loadtest.invented_runs import (
@@ -161,9 +159,9 @@ TYPE_FORGERIES = [
 )
 def test_verify_rejects_a_forged_figure_of_a_load_test(tmp_path, path, value):
     judge_load(tmp_path, with_refunds(), "--limit=refund.max_p99_ms=300")
-    assert recheck(tmp_path).holds
+    assert verify(tmp_path).holds
     forge(tmp_path, path, value)
-    found = recheck(tmp_path)
+    found = verify(tmp_path)
     assert found.differences
     assert not found.holds
 

@@ -11,7 +11,7 @@ import pytest
 
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
-from loadtest.gate.result import is_load_test, recheck
+from loadtest.gate.unfinished import is_load_test
 from loadtest.own_system.books import later_listing
 from loadtest.verdicts.metrics import Metric
 from tests.loadtest.verdicts.archives import unpack
@@ -59,7 +59,7 @@ def corpus(tmp_path_factory):
 def check(folder):
     if later_listing.is_later_listing(folder):
         return later_listing.recheck(folder)
-    return recheck(folder) if is_load_test(folder) else verify(folder)
+    return verify(folder) if is_load_test(folder) else verify(folder)
 
 
 @pytest.mark.soak(ci=True)

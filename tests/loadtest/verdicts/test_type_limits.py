@@ -11,8 +11,8 @@ from loadtest.client.history import GeneratorSample, Intent, Result, ResultRecor
 from loadtest.client.request import Request
 from loadtest.client.services import label
 from loadtest.drills.control.survey import service_probes
+from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.ruling import Ruling
-from loadtest.gate.result import recheck
 from loadtest.reports.load_text import conclude_load_test
 from loadtest.reports.request_tables import type_table
 from loadtest.reports.verdict_text import describe_verdict
@@ -39,7 +39,7 @@ def judge(request, tmp_path):
         if request.param == "drill":
             return judge_drill(requests, f"max_error_percent = 10\nby_type.{limit}")
         result = judge_load(tmp_path, requests, "--max-error-percent=10", "--limit", limit)
-        assert recheck(tmp_path).holds
+        assert verify(tmp_path).holds
         return result
 
     return judge

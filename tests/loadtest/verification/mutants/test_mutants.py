@@ -13,7 +13,7 @@ from deploy.local.open import Kind, choose
 from loadtest.checkers import Finding, Verdict
 from loadtest.cli import mutants
 from loadtest.drills.definition import drill as drills
-from loadtest.drills.verdict.result import DrillVerdict, RunSummary
+from loadtest.drills.verdict.result import RunResult, RunSummary
 from loadtest.evidence.ruling import Ruling
 from loadtest.runs.progress import ProgressReporter
 from loadtest.verification.mutants import catalogue, seeds, trials
@@ -113,12 +113,12 @@ def finding(checker: str, *problems: str) -> Finding:
 def test_mutant_counts_as_detected_only_by_its_expected_checker() -> None:
     """An injected bug counts as caught only if the checker meant to catch it fails."""
     both = (finding("lost_approval", "k is not there", "more"), finding("divergence", "differ"))
-    row = trials.evaluate(MUTANT_TRIAL, DrillVerdict(Ruling.FAIL, (), both), 21.4)
+    row = trials.evaluate(MUTANT_TRIAL, RunResult(Ruling.FAIL, (), both), 21.4)
     assert row.as_expected
     assert (row.detected_by, row.words) == (("lost_approval", "divergence"), "k is not there")
     other = (finding("lost_approval"), finding("divergence", "differ"))
-    assert not trials.evaluate(MUTANT_TRIAL, DrillVerdict(Ruling.FAIL, (), other), 1.0).as_expected
-    slow = DrillVerdict(
+    assert not trials.evaluate(MUTANT_TRIAL, RunResult(Ruling.FAIL, (), other), 1.0).as_expected
+    slow = RunResult(
         Ruling.FAIL, (), (finding("lost_approval"),), course=RunSummary(broken="too slow")
     )
     row = trials.evaluate(MUTANT_TRIAL, slow, 1.0)
@@ -131,7 +131,7 @@ def test_mutation_testing_control_run_succeeds_only_if_its_drill_passes() -> Non
     assert PASSED_CONTROL.as_expected
     assert not replace(PASSED_CONTROL, ruling=Ruling.INCONCLUSIVE).as_expected
     found = (finding("stale_read", "denied"),)
-    row = trials.evaluate(CONTROL, DrillVerdict(Ruling.FAIL, (), found), 1.0)
+    row = trials.evaluate(CONTROL, RunResult(Ruling.FAIL, (), found), 1.0)
     assert not row.as_expected
     assert row.words == "denied"
 

@@ -27,9 +27,9 @@ from loadtest.drills.definition.drill import Drill
 from loadtest.drills.definition.scaling import scale_thresholds
 from loadtest.drills.runner import run_steps
 from loadtest.drills.steps.base import StepContext
-from loadtest.drills.verdict.evaluation import evaluate_evidence
+from loadtest.drills.verdict.evaluation import evaluate_run, prepare_run
 from loadtest.drills.verdict.halts import find_halts
-from loadtest.drills.verdict.result import DrillVerdict, summarise_events
+from loadtest.drills.verdict.result import RunResult, summarise_events
 from loadtest.evidence.events import EventLog, ServicesProbed, parse_process_log
 from loadtest.evidence.metrics import quantile
 from loadtest.load.plan import Progress
@@ -43,7 +43,7 @@ _RATE: Final = 25.0
 _DRAIN_TIMEOUT_S: Final = 20.0
 
 
-def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, EventLog]:
+def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[RunResult, EventLog]:
     """Run a drill and return its verdict and event log. Operator output goes in `keep`.
 
     Raises `Violation` if an invariant is violated.
@@ -81,7 +81,7 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
             for entry in parse_process_log(cluster.read_log(name))
         ]
         halts = find_halts(log.events, node_logs)
-        return evaluate_evidence(thresholds, summary, evidence, logged=log.events, halts=halts), log
+        return evaluate_run(prepare_run(thresholds, summary, evidence, log.events), halts), log
 
 
 class SimLoadGenerator:

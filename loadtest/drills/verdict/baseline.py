@@ -14,15 +14,15 @@ from deploy.bilingual import BilingualText
 from deploy.downtime import OUTAGE_MS
 from deploy.inputs import files
 from deploy.inputs.values import InputError
+from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.ramp import RampStep
+from loadtest.drills.verdict.sampling_error import COMPARED_PERCENTILES, STANDARD_ERRORS, Ranges
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit
-from loadtest.gate.ramp import RampStep
-from loadtest.gate.sampling_error import COMPARED_PERCENTILES, STANDARD_ERRORS, Ranges
-from loadtest.load.verdict import LoadThresholds, check_downtime, declined_percent, error_percent
 from loadtest.runs.seal import VERDICT
-from loadtest.verdicts.checks import MeasuredCheck, Status, compare
-from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.checks import MeasuredCheck, Status, check_downtime, compare
+from loadtest.verdicts.metrics import Metric, declined_percent, error_percent
 from loadtest.verdicts.peak import LoadPeak
 from loadtest.verdicts.request_figures import (
     ByType,
@@ -36,7 +36,6 @@ DEFAULT_REGRESSION_PERCENT: Final = 20.0
 _LATENCY_NOISE_MS: Final = 5.0
 _ERROR_NOISE_PERCENT: Final = 0.1
 _DECLINE_NOISE_PERCENT: Final = 1.0
-_NOTICEABLE_MS: Final = 100.0
 _FEWEST_SLOWER_PAYMENTS: Final = 3
 _MAX_BYTES: Final = 64 * 1024 * 1024
 
@@ -136,13 +135,13 @@ def check_regressions(
     baseline: Baseline,
     figures: Figures,
     sustained_rate: float | None,
-    limits: LoadThresholds,
-    ranges: Ranges | None,
+    limits: Thresholds,
+    ranges: Ranges,
 ) -> Iterator[MeasuredCheck]:
-    """Check that no metric is worse than the baseline's by more than tolerance and sampling error.
+    """Check that no metric is worse than the baseline's by more than the tolerance.
 
-    Ramps compare their sustained rate. `ranges` is None before evidence format 6, which allowed for
-    no sampling error and did not compare downtime.
+    A miss that the sampling error of both runs can explain has no result. Nor has a percentile
+    above which either run has fewer than three payments. Ramps compare their sustained rate.
     """
     percent = limits.max_regression_percent
     share = (DEFAULT_REGRESSION_PERCENT if percent is None else percent) / 100
@@ -152,55 +151,55 @@ def check_regressions(
     else:
         rate = _check_rate(Metric.SUSTAINED_RATE, sustained_rate, baseline.sustained_rate, share)
         yield _add_remark(rate, "baseline_is_bound") if baseline.limited_by else rate
-    if ranges is not None and limits.max_gap_ms is None:
+    if limits.longest_gap_ms is None:
         limit_ms = max(_find_outage_threshold_ms(then), round(then.longest_gap_ms * (1 + share)))
         yield check_downtime(figures, limit_ms, BASELINE)
 
 
 def _check_figures(
-    baseline: Baseline, figures: Figures, share: float, ranges: Ranges | None
+    baseline: Baseline, figures: Figures, share: float, ranges: Ranges
 ) -> Iterator[MeasuredCheck]:
     """Compare throughput, latency, errors and declines, with the tolerance `share`."""
     then = baseline.figures
     # The relative error of the difference between two counts of this size.
-    error = 0.0 if ranges is None else STANDARD_ERRORS * math.sqrt(2 / max(1, then.payments))
-    yield _check_rate(
-        Metric.THROUGHPUT, figures.payments_per_s, then.payments_per_s, max(share, error)
-    )
+    error = STANDARD_ERRORS * math.sqrt(2 / max(1, then.payments))
+    rate = _check_rate(Metric.THROUGHPUT, figures.payments_per_s, then.payments_per_s, share)
+    yield _allow_for_chance(rate, max(0.0, error - share) * then.payments_per_s)
     if not figures.payments:
         return
     for metric, percentile in COMPARED_PERCENTILES.items():
         value, before = getattr(figures, metric), getattr(then, metric)
-        limit = before + max(_LATENCY_NOISE_MS, before * share)
-        if ranges is None:
-            yield _check_increase(metric, value, before, limit, 0.0)
-            continue
         highest_before = baseline.latency_ranges.get(metric, (before, before))[1]
         error_ms = highest_before - before + value - ranges[metric][0]
-        checked = _check_increase(metric, value, before, limit, error_ms)
-        is_large = value > limit + max(before, _NOTICEABLE_MS)
-        has_few = figures.payments * (1 - percentile) < _FEWEST_SLOWER_PAYMENTS
-        is_imprecise = has_few or error_ms > limit - before
-        if checked.status is Status.MET and (value > limit or is_imprecise):
-            status = Status.UNKNOWN if is_large else Status.MET
-            checked = _add_remark(replace(checked, status=status), "too_short")
-        yield checked
+        checked = _check_increase(metric, value, before, max(_LATENCY_NOISE_MS, before * share))
+        slower = min(figures.payments, then.payments) * (1 - percentile)
+        if checked.status is Status.MET and round(slower, 6) < _FEWEST_SLOWER_PAYMENTS:
+            yield _mark_too_short(checked)
+        else:
+            yield _allow_for_chance(checked, error_ms)
     for metric, measure, noise in (
         (Metric.ERROR_PERCENT, error_percent, _ERROR_NOISE_PERCENT),
         (Metric.DECLINED_PERCENT, declined_percent, _DECLINE_NOISE_PERCENT),
     ):
-        before = measure(then)
-        limit = before + max(noise, before * share)
-        pooled = (before + measure(figures)) / 2
-        margin = error * math.sqrt(pooled * max(0.0, 100 - pooled))
-        yield _check_increase(metric, measure(figures), before, limit, margin)
+        value, before = measure(figures), measure(then)
+        pooled = (before + value) / 2
+        checked = _check_increase(metric, value, before, max(noise, before * share))
+        yield _allow_for_chance(checked, error * math.sqrt(pooled * max(0.0, 100 - pooled)))
 
 
-def _check_increase(
-    metric: Metric, value: float, before: float, limit: float, sampling_error: float
-) -> MeasuredCheck:
+def _allow_for_chance(check: MeasuredCheck, sampling_error: float) -> MeasuredCheck:
+    if check.status is Status.MET or check.value is None or check.limit is None:
+        return check
+    return _mark_too_short(check) if abs(check.value - check.limit) <= sampling_error else check
+
+
+def _mark_too_short(check: MeasuredCheck) -> MeasuredCheck:
+    return _add_remark(replace(check, status=Status.UNKNOWN), "too_short")
+
+
+def _check_increase(metric: Metric, value: float, before: float, tolerance: float) -> MeasuredCheck:
     """Check a figure against a limit that is derived from the baseline's."""
-    limit = round(limit + sampling_error, 2)
+    limit = round(before + tolerance, 2)
     unit = metric.unit
     detail = f"{describe_comparison(value, limit, unit)} (was {before:,.2f}{unit})"
     return compare(metric, value, limit, BASELINE, detail, _describe_change(metric, value, before))

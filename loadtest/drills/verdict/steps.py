@@ -1,4 +1,4 @@
-"""The steps of a load test's verdict, and how long each usually takes."""
+"""The steps of a run's verdict, and how long each usually takes."""
 
 from __future__ import annotations
 
