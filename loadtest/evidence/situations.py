@@ -8,9 +8,7 @@ from __future__ import annotations
 import enum
 from typing import Final
 
-from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Request
-from loadtest.evidence.charges import SystemFile
 
 UNANSWERED_REPEAT: Final = "REPEAT_UNANSWERED"
 """The code of a deliberate repeat that a user's own system gave no answer to."""
@@ -94,13 +92,6 @@ _ABANDONED: Final = frozenset(each.memo for each in (*ABOUT_REVERSALS, Situation
 def situation_of(request: Request) -> Situation | None:
     """Return the situation that a request belongs to, if any."""
     return _BY_MEMO.get(request.memo)
-
-
-def lacks_answer(request: Request, last: ResultRecord, file: SystemFile) -> bool:
-    """Whether a provoked retry or a repeat got no answer, where a real terminal would go on."""
-    story = last.exchange.story if last.exchange else ()
-    is_unanswered = NO_RETRY_ANSWERED in story or last.code == UNANSWERED_REPEAT
-    return is_unanswered and last.result is Result.OK and file.retries_until_answered(request.type)
 
 
 def is_abandoned(request: Request) -> bool:

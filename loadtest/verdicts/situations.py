@@ -15,7 +15,7 @@ from deploy.bilingual import BilingualText, same
 from kessai_client.records import Exchange, SentCall
 from kessai_client.system import Outcome
 from loadtest.client.history import Intent, Result, ResultRecord
-from loadtest.client.request import Type
+from loadtest.client.request import Request, Type
 from loadtest.evidence.accounts import SMALL_BALANCE
 from loadtest.evidence.charges import Balance, Kind, SystemFile, payment_id, to_id
 from loadtest.evidence.errors import find_unix_at_zero_ms
@@ -27,8 +27,8 @@ from loadtest.evidence.situations import (
     IN_TURN,
     NO_RETRY_ANSWERED,
     OVERLAPPING_RETRIES,
+    UNANSWERED_REPEAT,
     Situation,
-    lacks_answer,
     situation_of,
 )
 from loadtest.verdicts.causes import DECLINED_RETRY, choose_cause, find_cause
@@ -180,6 +180,13 @@ class _Case:
             is_pair = len(answers) == 2 and Result.OK in answers
             return is_pair and (is_provoked or self.situation in IN_TURN)
         return is_provoked
+
+
+def lacks_answer(request: Request, last: ResultRecord, file: SystemFile) -> bool:
+    """Whether a provoked retry or a repeat got no answer, where a real terminal would go on."""
+    story = last.exchange.story if last.exchange else ()
+    is_unanswered = NO_RETRY_ANSWERED in story or last.code == UNANSWERED_REPEAT
+    return is_unanswered and last.result is Result.OK and file.retries_until_answered(request.type)
 
 
 def judge_situations(

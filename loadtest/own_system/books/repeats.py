@@ -17,10 +17,11 @@ from typing import Final, NamedTuple
 from kessai_client.system import Outcome, Payment, Reply
 from loadtest.client.history import History, Result
 from loadtest.evidence.charges import METHODS, ORIGINALS, SystemFile
-from loadtest.evidence.situations import lacks_answer, situation_of
+from loadtest.evidence.situations import situation_of
 from loadtest.own_system.sending.attempt import Attempt
 from loadtest.own_system.sending.pool import ConnectionPool
 from loadtest.own_system.sending.traffic import to_payment
+from loadtest.verdicts.situations import lacks_answer
 
 MAX_REPEATS: Final = 2_000
 """That covers a drill of 40 s at 50 payments/s. The evidence lists each repeat."""
