@@ -131,6 +131,7 @@ class KessaiDrillRunner(DrillRunner):
             survey=self._probe_services,
             rehearsal=self._rehearsal,
             alerts=self._alerts,
+            peak_latency_limits_ms=self._drill.thresholds.peak_latency_limits_ms,
         )
 
     def _probe_services(self, within_s: float) -> ServicesProbed:

@@ -93,6 +93,7 @@ class HeldPeak:
     """When the planned peak was offered. The verdict adds what was served, and how quickly.
 
     `elapsed_percent` is below 100 if the load fell behind, and so was ended early.
+    `latency_cores` is the size of the nodes at which the user's limits on latency were checked.
     """
 
     from_ms: float
@@ -100,3 +101,4 @@ class HeldPeak:
     elapsed_percent: float = 100.0
     served_per_s: float | None = None
     p99_ms: float | None = None
+    latency_cores: float | None = None

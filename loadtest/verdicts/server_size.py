@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from loadtest.evidence.events import CapacityMeasured
+from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.saturation import Saturation
 
 PEAK_SHARE: Final = 0.7
@@ -31,16 +32,23 @@ class ServerSize:
 
 
 def estimate_size(carried: Sequence[CapacityMeasured]) -> ServerSize | None:
-    """Return the size for these states; None if one has no rate, or no leader on this machine."""
+    """Return the size for these states; None if one has no rate, or no leader on this machine.
+
+    With a limit on latency, it is never below the size at which that limit was checked, and there
+    is none if a state missed it.
+    """
     saturations = [measured.saturation for measured in carried if measured.saturation]
     if not saturations or not all(each.leader_cores and each.rate for each in saturations):
         return None
+    checked = [(e.held.latency_cores, e.ruling) for e in carried if e.held and e.held.latency_cores]
+    if any(ruling is not Ruling.PASS for _, ruling in checked):
+        return None
     peak = carried[0].peak
-    worst = max(saturations, key=lambda saturation: _estimate_cores(saturation, peak))
+    worst = max(saturations, key=lambda saturation: estimate_cores(saturation, peak))
     alike = [each for each in saturations if each.node_cpu == worst.node_cpu]
     memories_mib = [each.memory_mib for each in saturations if each.memory_mib]
     return ServerSize(
-        cores=round_up(_estimate_cores(worst, peak)),
+        cores=max([round_up(estimate_cores(worst, peak)), *(cores for cores, _ in checked)]),
         measured_cores=worst.node_cpu or 0.0,
         headroom=round(min(each.rate for each in alike) / peak, 4),
         is_upper_bound=not worst.is_conclusive,
@@ -48,7 +56,8 @@ def estimate_size(carried: Sequence[CapacityMeasured]) -> ServerSize | None:
     )
 
 
-def _estimate_cores(saturation: Saturation, peak: float) -> float:
+def estimate_cores(saturation: Saturation, peak: float) -> float:
+    """Return the size that the throughput of the peak needs, given one saturation."""
     used_cores, idle_cores = saturation.leader_cores or 0.0, saturation.idle_cores or 0.0
     return scale_cores(used_cores, idle_cores, peak / saturation.rate)
 

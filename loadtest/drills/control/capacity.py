@@ -23,6 +23,8 @@ from loadtest.load.schedule import MAX_TERMINALS
 from loadtest.runs.machine_load import find_cpu_limit
 from loadtest.runs.memory import peak_memory_mib
 from loadtest.stress.cpu_limit import read_cpu_s
+from loadtest.verdicts.metrics import Metric
+from loadtest.verdicts.server_size import estimate_cores, round_up
 
 MIN_NODE_CPU: Final = 0.01
 MAX_NODE_CPU: Final = 1024
@@ -170,7 +172,17 @@ def is_within_reach(peak: float, saturation: Saturation, given_cpu: float | None
     return peak <= reach * rate_per_core * min(1.0, given_cpu or 1.0)
 
 
-def hold_peak(load: LoadControl, clock: Clock) -> HeldPeak:
+def list_sizes(peak: float, saturation: Saturation) -> list[float]:
+    """Return the sizes to try for a limit on latency: the estimate, doubled up to a whole core."""
+    sizes = [max(MIN_NODE_CPU, round_up(estimate_cores(saturation, peak)))]
+    while sizes[-1] < 1:
+        sizes.append(min(1.0, 2 * sizes[-1]))
+    return sizes
+
+
+def hold_peak(
+    load: LoadControl, clock: Clock, on_second: Callable[[Progress], None] = lambda second: None
+) -> HeldPeak:
     """Offer the drill's requested rate for a few seconds, and return when that was.
 
     It ends early if the load stays behind, so that the backlog is short.
@@ -180,12 +192,22 @@ def hold_peak(load: LoadControl, clock: Clock) -> HeldPeak:
         was_behind = _is_behind(load.next_second(), load.terminals)  # this second is a warm-up
         from_ms = clock.now_ms()
         for elapsed_s in range(1, _PEAK_S + 1):
-            is_behind = _is_behind(load.next_second(), load.terminals)
+            on_second(second := load.next_second())
+            is_behind = _is_behind(second, load.terminals)
             if was_behind and is_behind and elapsed_s > 1:
                 break
             was_behind = is_behind
         percent = round(100 * elapsed_s / _PEAK_S)
         return HeldPeak(from_ms=from_ms, to_ms=clock.now_ms(), elapsed_percent=percent)
+
+
+def meets_limits(seconds: Sequence[Progress], limits_ms: Mapping[Metric, float]) -> bool:
+    """Whether each second was within these limits. Its p99 stands in for all but the median."""
+    return all(
+        (second.p50_ms if metric is Metric.P50 else second.p99_ms) <= limit_ms
+        for second in seconds
+        for metric, limit_ms in limits_ms.items()
+    )
 
 
 def _is_behind(second: Progress, terminals: int) -> bool:

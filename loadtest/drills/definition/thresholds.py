@@ -8,7 +8,7 @@ import msgspec
 
 from deploy.inputs import schema
 from loadtest.evidence.metrics import MAX_ERROR_PERCENT
-from loadtest.verdicts.metrics import SHARED_LIMITS, Metric
+from loadtest.verdicts.metrics import LATENCIES, SHARED_LIMITS, Metric
 from loadtest.verdicts.type_limits import (
     TypeLimits,
     parse_type_limits,
@@ -168,6 +168,15 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             if field and metric.definition.read and getattr(self, field) is not None:
                 limits[metric] = getattr(self, field)
         return limits
+
+    @property
+    def peak_latency_limits_ms(self) -> dict[Metric, float]:
+        """The tightest of each limit on latency at a peak, whether on all requests or on a type."""
+        given = [*self.given_limits.items()]
+        for named in (self.by_type or {}).values():
+            given += [(SHARED_LIMITS[name], limit) for name, limit in named.items()]
+        tightest_last = sorted(given, key=lambda pair: pair[1], reverse=True)
+        return {metric: ms for metric, ms in tightest_last if self.at_peak and metric in LATENCIES}
 
     def allowed_refused_percent(self, requests: int) -> float:
         """Return the percentage of these requests that may be refused within every limit."""

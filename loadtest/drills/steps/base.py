@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Final, Protocol, Self
 
 import msgspec
@@ -26,6 +26,7 @@ from loadtest.runs.watch import (
     ClusterObserver,
     WaitTimeout,
 )
+from loadtest.verdicts.metrics import Metric
 
 _LEADER_WITHIN_S: Final = 10.0
 
@@ -74,6 +75,7 @@ class StepContext:
     rehearsal: CutoverRehearsal | None = None
     initial_site: str = ""
     alerts: AlertWatch | None = None
+    peak_latency_limits_ms: Mapping[Metric, float] = field(default_factory=dict)
 
     @property
     def clock(self) -> Clock:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated, Final
 
@@ -14,6 +15,8 @@ from loadtest.drills.control.capacity import (
     choose_node_cpu,
     hold_peak,
     is_within_reach,
+    list_sizes,
+    meets_limits,
     saturate,
 )
 from loadtest.drills.faults.process import Kill
@@ -26,6 +29,8 @@ from loadtest.evidence.events import (
     Overloaded,
     RateChanged,
 )
+from loadtest.evidence.saturation import HeldPeak, Saturation
+from loadtest.load.plan import Progress
 from loadtest.runs.watch import DrillFailed
 from loadtest.stress.cpu_limit import cpu_limit
 from loadtest.stress.overload import OverloadPlan, run_overload
@@ -80,6 +85,7 @@ class MeasureCapacity(Step, frozen=True, tag="carries"):
 
     `state` labels the result. `node_cpu`: the cores that each node has for both. Without it, the
     capacity is measured with a share that suits this machine, and the peak is held without a limit.
+    With a limit on latency at the peak, it is held at the smallest tried size that meets it.
     """
 
     state: str
@@ -100,8 +106,7 @@ class MeasureCapacity(Step, frozen=True, tag="carries"):
         if (successor := context.observer.leader()) and successor.node != leader:
             saturation = replace(saturation, leader_cores=None)  # it was a follower's in part
         if is_within_reach(load.requested_rate, saturation, self.node_cpu):
-            with cpu_limit(pids.values(), self.node_cpu):
-                held = hold_peak(load, cluster)
+            held = self._hold_peak(context, list(pids.values()), saturation)
         context.log.add(
             CapacityMeasured(
                 state=self.state,
@@ -115,6 +120,23 @@ class MeasureCapacity(Step, frozen=True, tag="carries"):
             )
         )
         load.await_steady(self.within_s)
+
+    def _hold_peak(self, context: StepContext, pids: list[int], saturation: Saturation) -> HeldPeak:
+        """Hold the peak, so that no size is advised at which a limit on latency went unchecked."""
+        load, limits_ms = context.load, context.peak_latency_limits_ms
+        sizes: Sequence[float | None] = [self.node_cpu]
+        if limits_ms and self.node_cpu is None and saturation.leader_cores:
+            sizes = list_sizes(load.requested_rate, saturation)
+        for cores in sizes:
+            seconds: list[Progress] = []
+            with cpu_limit(pids, cores):
+                held = hold_peak(load, context.cluster, seconds.append)
+            if cores == sizes[-1] or (
+                held.elapsed_percent == 100 and meets_limits(seconds, limits_ms)
+            ):
+                break
+            load.await_steady(self.within_s)
+        return replace(held, latency_cores=cores if limits_ms else None)
 
 
 _TARGET: Final = "cluster"

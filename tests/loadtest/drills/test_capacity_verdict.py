@@ -34,6 +34,7 @@ SATURATED = Saturation(
 UNSATURATED = replace(SATURATED, leader_cores=0.15)
 HELD = HeldPeak(from_ms=4000, to_ms=10_000)
 FULL_OF_ITS_OWN = changed(IDLE, busy_share=0.97)
+WAITING_FOR_ITS_OWN = changed(FULL_OF_ITS_OWN, waits=STARVED.waits)
 
 
 def saturating(**changes):
@@ -137,11 +138,12 @@ def test_limits_at_the_peak_need_a_peak():
     [
         (True, FULL_OF_ITS_OWN, "", Ruling.FAIL),
         (False, IDLE, "", Ruling.FAIL),
-        (False, FULL_OF_ITS_OWN, "", Ruling.INCONCLUSIVE),
-        (False, FULL_OF_ITS_OWN, "strict = true", Ruling.FAIL),
+        (False, FULL_OF_ITS_OWN, "", Ruling.FAIL),
+        (False, WAITING_FOR_ITS_OWN, "", Ruling.INCONCLUSIVE),
+        (False, WAITING_FOR_ITS_OWN, "strict = true", Ruling.FAIL),
     ],
 )
-def test_backlog_at_the_peak_is_excused_only_if_the_machine_gave_too_little(
+def test_backlog_at_the_peak_is_excused_only_by_measured_waits_for_a_core(
     is_size_given, machine, limit, ruling
 ):
     measured = state(is_size_given=is_size_given)
@@ -152,7 +154,7 @@ def test_backlog_at_the_peak_is_excused_only_if_the_machine_gave_too_little(
 
 def test_size_that_the_machine_could_not_give_is_undecided_and_not_too_small():
     measured = state(UNSATURATED, is_size_given=True)
-    verdict = judge(saturating() + falling_behind(), measured, machine=BUSY)
+    verdict = judge(saturating() + falling_behind(), measured, machine=STARVED)
     assert (verdict.ruling, verdict.limited_by) == (Ruling.INCONCLUSIVE, Limit.MACHINE)
     assert "stop other programs" in verdict.reason
 
@@ -175,11 +177,11 @@ def test_peak_above_the_default_share_passes_if_it_is_served():
     assert verdict.size.cores > 0.3
 
 
-@pytest.mark.parametrize(("terminals", "ruling"), [(18, Ruling.INCONCLUSIVE), (600, Ruling.FAIL)])
-def test_peak_is_untested_if_the_drill_has_too_few_terminals(terminals, ruling):
+@pytest.mark.parametrize("terminals", [18, 600])
+def test_slow_responses_that_use_up_the_terminals_excuse_no_missed_peak(terminals):
     slow = replace(UNSATURATED, in_flight=18, rates=(45, 45, 45))
     verdict = judge(saturating() + falling_behind(), state(slow), terminals=terminals)
-    assert verdict.ruling is ruling
+    assert verdict.ruling is Ruling.FAIL
 
 
 @pytest.mark.parametrize(

@@ -5,16 +5,20 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace as changed
 
 from loadtest.drills.control import capacity
 from loadtest.drills.control.load_control import LoadControl
+from loadtest.drills.definition.thresholds import Thresholds
 from loadtest.drills.steps.load import MeasureCapacity
 from loadtest.evidence.events import CapacityMeasured, EventLog
+from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.saturation import Bottleneck, Saturation
 from loadtest.load.plan import Progress
 from loadtest.runs import machine_load
 from loadtest.runs.cpu_quota import Quota
 from loadtest.runs.watch import ClusterObserver, DrillFailed
+from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.server_size import estimate_size
 from tests.loadtest.fake_cluster import HEALTHY, FakeCluster
 
@@ -27,12 +31,12 @@ class ModelCluster(FakeCluster):
     def __init__(self, monkeypatch, peak, *, terminals=2000, latency_s=0.005, is_local=True):
         super().__init__()
         self.log = EventLog()
-        self.load = LoadControl(self, peak, terminals, 20261123, self.log)
+        self.load = LoadControl(self, peak, terminals, 20261123, self.log, base_rate=20.0)
         self.load.generator = self
         self.load.hold = self.run_second
         self.offered, self.busy, self.cores, self.cpu_s = 20.0, 0, 1.0, 0.0
         self.latency_s, self.is_local = latency_s, is_local
-        self.backlog = 0.0
+        self.backlog = self.pause_ms = 0.0
         self.max_decided = float("inf")
         self.peak_seconds = []
         """The nodes' cores in each second in which the peak was offered."""
@@ -40,7 +44,6 @@ class ModelCluster(FakeCluster):
         monkeypatch.setattr("loadtest.drills.steps.load.choose_node_cpu", lambda: 0.25)
         monkeypatch.setattr(capacity, "read_cpu_s", lambda pid: self.cpu_s)
         monkeypatch.setattr(capacity, "peak_memory_mib", lambda pids: 120.0 if pids else None)
-        self.load._fitted_rate = self.load._rate = 20.0
 
     def pid(self, name):
         return 4242 if self.is_local else None
@@ -67,15 +70,22 @@ class ModelCluster(FakeCluster):
         self.backlog = max(0.0, due - rate)
         self.cpu_s += rate / RATE_PER_CORE
         latency_ms = 1000 * max(self.latency_s, self.busy / rate)
+        latency_ms += self.pause_ms * (1 - self.cores)
         undecided = int(max(0, rate - self.max_decided))
         served = rate - undecided
         self.load.record_progress(
             Progress(0, served, latency_ms, latency_ms, 0, 0, 3, 0, 0, undecided, overdue)
         )
 
-    def measure(self, node_cpu=None):
+    def measure(self, node_cpu=None, limits_ms=None):
         observer = ClusterObserver(self, self.log)
-        context = SimpleNamespace(cluster=self, load=self.load, observer=observer, log=self.log)
+        context = SimpleNamespace(
+            cluster=self,
+            load=self.load,
+            observer=observer,
+            log=self.log,
+            peak_latency_limits_ms=limits_ms,
+        )
         MeasureCapacity("healthy", node_cpu=node_cpu)(context)
         (measured,) = (event for event in self.log.events if isinstance(event, CapacityMeasured))
         return measured
@@ -96,6 +106,38 @@ def test_peak_is_held_with_a_limit_only_if_the_user_gave_the_size(monkeypatch, n
     assert set(cluster.peak_seconds) == {cores}
     assert held.to_ms - held.from_ms == 6000
     assert (cluster.offered, cluster.busy, cluster.cores) == (pytest.approx(20), 0, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("limits_ms", "cores"),
+    [
+        ({}, 0.11),
+        ({Metric.P99: 200}, 0.11),
+        ({Metric.P99: 70}, 0.44),
+        ({Metric.P50: 70, Metric.MAX_LATENCY: 200}, 0.44),
+        ({Metric.P99: 6}, 1.0),
+    ],
+)
+def test_advised_size_is_one_at_which_the_limit_on_latency_was_checked(
+    monkeypatch, limits_ms, cores
+):
+    cluster = ModelCluster(monkeypatch, 300)
+    cluster.pause_ms = 100
+    measured = changed(cluster.measure(limits_ms=limits_ms), ruling=Ruling.PASS)
+    assert estimate_size([measured]).cores == cores
+    assert cluster.peak_seconds[-1] == (cores if limits_ms else 1.0)
+
+
+def test_given_size_is_the_least_that_is_advised_with_a_limit_on_latency(monkeypatch):
+    measured = ModelCluster(monkeypatch, 300).measure(0.5, {Metric.P99: 200})
+    assert estimate_size([changed(measured, ruling=Ruling.PASS)]).cores == 0.5
+    assert estimate_size([changed(measured, ruling=Ruling.FAIL)]) is None
+
+
+def test_limits_on_latency_at_the_peak_include_those_on_a_type():
+    limits = Thresholds(p99_ms=500, max_refused=1, by_type={"refund": {"max_p99_ms": 300}})
+    assert not limits.peak_latency_limits_ms
+    assert changed(limits, at_peak=True).peak_latency_limits_ms == {Metric.P99: 300}
 
 
 def test_tiny_leader_gets_few_enough_requests_that_none_times_out(monkeypatch):
