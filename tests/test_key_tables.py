@@ -16,6 +16,7 @@ import pytest
 from deploy.state import PROJECT
 from deploy.topology import Topology
 from loadtest.drills.definition.drill import Drill, ShortForm
+from loadtest.drills.definition.thresholds import OF_LOAD_TESTS
 from loadtest.reports.markdown import Markers, markdown
 
 COMMAND = "python -m tests.test_key_tables"
@@ -23,7 +24,8 @@ PAGES = {
     "topology.md": {"topology": Topology},
     "drill-files.md": {"drill": Drill, "method": ShortForm},
 }
-NOT_KEYS = ("drill.name",)  # it is the file's name
+# The first two come from the file's path.
+NOT_KEYS = ("drill.name", "drill.is_built_in", *(f"drill.thresholds.{e}" for e in OF_LOAD_TESTS))
 # `kessai drill steps` and traffic.md have the keys of these tables.
 DESCRIBED_ELSEWHERE = ("drill.steps", "drill.load.mix")
 

@@ -133,7 +133,7 @@ def test_downtime_has_one_name_in_drills_targets_and_load(tmp_path):
     assert load_assumptions(file).targets.rto_s == 2
     for option in ("--max-downtime-ms", "--max-gap-ms"):
         context = load.make_context("load", [option, "2s"], resilient_parsing=True)
-        assert context.params["max_gap_ms"] == 2000
+        assert context.params["max_downtime_ms"] == 2000
 
 
 def test_a_downtime_limit_under_both_names_is_refused(tmp_path):

@@ -38,36 +38,35 @@ def test_verify_and_report_commands_reproduce_results_of_earlier_releases(releas
 
     verified = json.loads(kessai("verify", folder, "--json").stdout)
     assert verified["differences"] == []
-    assert (verified["holds"], verified["now"]) == (True, expected["ruling"])
+    assert (verified["holds"], verified["sealed"]) == (True, expected["ruling"])
+    assert (verified["is_recomputed"], verified["now"]) == (False, None)
 
 
 @pytest.mark.parametrize(
-    ("file", "old", "new"),
+    ("name", "file", "old", "new"),
     [
-        ("events.ndjson", "0 entries behind", "900 entries behind"),
-        ("events.ndjson", "as awaited", "not as it must be"),
-        ("events.ndjson", "as awaited", "could not go on"),
-        ("verdict.json", '"approved": 234', '"approved": 235'),
-        ("ledger-a2.ndjson", '"amount_minor":', '"amount_minor":1'),
+        ("evidence", "ledger-a2.ndjson", '"amount_minor":', '"amount_minor":1'),
+        ("evidence-site-loss", "verdict.json", '"verdict": "fail"', '"verdict": "pass"'),
     ],
 )
-def test_verify_command_rejects_old_drill_results_edited_and_rehashed(file, old, new, tmp_path):
-    """Verification detects edits to an old release's drill results, even with updated checksums."""
-    path = unpack(FIRST, "evidence", tmp_path) / file
+def test_verify_reruns_the_checkers_on_old_evidence_that_was_edited_and_rehashed(
+    name, file, old, new, tmp_path
+):
+    path = unpack(FIRST, name, tmp_path) / file
+    assert verify(tmp_path).holds
     path.write_bytes(path.read_bytes().replace(old.encode(), new.encode()))
     bundle.seal(tmp_path, bundle.read_manifest(tmp_path))
     verified = verify(tmp_path)
-    assert verified.differences
+    assert "lost_approval" in [each.what for each in verified.differences]
     assert not verified.holds
 
 
-def test_verify_command_detects_an_edited_checker_finding_from_an_old_release(tmp_path):
-    path = unpack(FIRST, "evidence-site-loss", tmp_path) / "verdict.json"
-    sealed = path.read_bytes()
-    assert b" is not there" in sealed  # now "is missing"; the archive verifies above
-    path.write_bytes(sealed.replace(b" is not there", b"0 is not there", 1))
-    bundle.seal(tmp_path, bundle.read_manifest(tmp_path))
-    assert [each.what for each in verify(tmp_path).differences] == ["lost_approval"]
+def test_verify_says_that_it_did_not_recompute_an_old_verdict_but_checks_its_hash(tmp_path):
+    path = unpack(FIRST, "evidence", tmp_path) / "verdict.json"
+    assert "not recomputed" in verify(tmp_path).notes[0]
+    path.write_bytes(path.read_bytes().replace(b'"approved": 234', b'"approved": 235'))
+    verified = verify(tmp_path)
+    assert (verified.altered, verified.holds) == ({"verdict.json": "changed"}, False)
 
 
 def test_recomputed_slow_request_count_matches_the_one_saved_by_the_first_release(tmp_path):

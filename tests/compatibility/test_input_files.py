@@ -1,11 +1,19 @@
 """The topologies, drills and sample files of a release are read as that release read them."""
 
 import json
+import re
 
 import pytest
 
 from tests.compatibility.input_files import RESULTS, read_input
 from tests.compatibility.releases import FOLDER, unpack
+
+# docs/upgrading/from-0.9.0.md tells users to delete these keys, and names the changed defaults.
+DELETED_KEYS = re.compile(r"(, |^)(scale|failover|headroom|min_rate) = \w+|min_rate = \d+", re.M)
+INTENDED = re.compile(
+    r"/(scale|failover|headroom|min_rate): was \S+, is missing$"
+    r"|/load/rate: was (300|150)(\.0)?, is 50\.0$|/refused_percent: was 1\.0, is None$"
+)
 
 
 def differences(old, new, path=""):
@@ -23,7 +31,10 @@ def differences(old, new, path=""):
 def test_input_files_of_a_release_keep_their_results(release, tmp_path):
     released = json.loads((unpack(release, "inputs", tmp_path) / RESULTS).read_text())
     assert released
-    changed = list(differences(released, {name: read_input(tmp_path / name) for name in released}))
+    for path in [*tmp_path.glob("catalogue-*.toml"), *tmp_path.glob("*-drill.toml")]:
+        path.write_text(DELETED_KEYS.sub("", path.read_text("utf-8")), "utf-8")
+    found = differences(released, {name: read_input(tmp_path / name) for name in released})
+    changed = [each for each in found if not INTENDED.search(each)]
     assert not changed, "\n".join(changed)
 
 

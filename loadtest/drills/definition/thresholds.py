@@ -67,8 +67,8 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     services: int | None = None
     """Minimum number of the 7 services that every `services` step must find available."""
     refused_percent: _Percent | None = None
-    """Maximum percentage of requests that were refused with an error. Declines and [expected
-    refusals](drill-files.md#expected-refusals) do not count."""
+    """Maximum percentage of requests that were refused with an error. Declines and [intended
+    refusals](verdicts.md#errors) do not count."""
     goodput_percent: _Percent | None = None
     """Minimum goodput in every [`overload` step](drills.md#overload), as a percentage of the
     peak."""
