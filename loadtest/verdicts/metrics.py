@@ -294,7 +294,7 @@ class Metric(enum.StrEnum):
         "final_outages",
         "serving after the load",
         "負荷後の稼働",
-        Trait.SUFFERED,
+        Trait.TIME | Trait.SUFFERED,
         check_name="serving after the load",
     )
     REPLAY_DIFFERENCE = Definition(

@@ -173,7 +173,7 @@ def _check_figures(
         error_ms = highest_before - before + value - ranges[metric][0]
         checked = _check_increase(metric, value, before, max(_LATENCY_NOISE_MS, before * share))
         slower = min(figures.payments, then.payments) * (1 - percentile)
-        if checked.status is Status.MET and round(slower, 6) < _FEWEST_SLOWER_PAYMENTS:
+        if round(slower, 6) < _FEWEST_SLOWER_PAYMENTS:
             yield _mark_too_short(checked)
         else:
             yield _allow_for_chance(checked, error_ms)

@@ -82,10 +82,11 @@ class Measurements:
 
 def list_checks(thresholds: Thresholds, measured: Measurements) -> list[MeasuredCheck]:
     """Return all checks of a run, before any allowance for delay."""
-    checks = list(_check_course(measured))
+    course = list(_check_course(measured))
     criteria = measured.criteria
-    if criteria and (criteria.interrupted or criteria.unfinished or criteria.is_cut_by_scenario):
-        return checks  # its last requests were cut off, so the limits say nothing
+    if criteria and criteria.is_cut_short:
+        return course  # its last requests were cut off, so the limits say nothing
+    checks: list[MeasuredCheck] = []
     if figures := measured.figures:
         checks += _check_requests(thresholds, measured, figures)
         checks += _check_types(thresholds, measured)
@@ -96,6 +97,7 @@ def list_checks(thresholds: Thresholds, measured: Measurements) -> list[Measured
         checks += _check_acquirers(thresholds, measured.acquirers)
         checks += _check_criteria(thresholds, measured, figures)
     checks += [result.to_check() for result in measured.situations]
+    checks = checks + course if criteria else course + checks  # the order of each command's JSON
     void = _find_void_metrics(checks, measured)
     checks = [
         replace(e, status=Status.VOID) if e.status is Status.MISSED and e.metric in void else e
@@ -154,7 +156,8 @@ def _check_course(measured: Measurements) -> Iterator[MeasuredCheck]:
         why = each.notes[-1] if each.notes else f"the check {each.checker} reached no result"
         yield replace(checked, detail=why) if checked.status is Status.UNKNOWN else checked
     needs_findings = criteria is None or criteria.checks_money
-    if needs_findings and not (measured.findings or summary.unplayed):
+    is_lacking = measured.figures is None or (needs_findings and not measured.findings)
+    if is_lacking and not summary.unplayed:
         yield without_result(Metric.EVIDENCE, "no load was measured")
 
 

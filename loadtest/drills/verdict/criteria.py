@@ -53,9 +53,11 @@ class Criteria:
         return self.verify and not (self.interrupted or self.unfinished)
 
     @property
-    def is_cut_by_scenario(self) -> bool:
-        """Whether an error in the user's scenario ended the load."""
-        return bool(self.scenario_error) and not self.scenario_failed_after_load
+    def is_cut_short(self) -> bool:
+        """Whether a signal, a failure or an error in the user's scenario ended the load early."""
+        by_signal = self.interrupted and not self.interrupted_listing
+        by_scenario = bool(self.scenario_error) and not self.scenario_failed_after_load
+        return by_signal or by_scenario or bool(self.unfinished)
 
     def lasting(self, duration_s: float) -> Criteria:
         """Return the criteria for a steady load that turned out to take this long."""

@@ -11,13 +11,14 @@ from collections.abc import Sequence
 from typing import Final
 
 from loadtest.client.history import History, Intent, Result, ResultRecord, with_results
-from loadtest.client.services import OFFERED
+from loadtest.client.services import OFFERED, label
 from loadtest.drills.definition.thresholds import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import list_provoked_periods, overlaps
 from loadtest.evidence.books import AcquirerBooks, responsible_acquirer
 from loadtest.evidence.events import AnyEvent
 from loadtest.evidence.metrics import RESTRICTED
 from loadtest.evidence.outcomes import is_intended, is_served, is_undecided
+from loadtest.verdicts.type_limits import selects
 
 _DEVIATIONS: Final = 5
 """A test acquirer declines at random. Chance exceeds this many deviations almost never."""
@@ -31,17 +32,22 @@ def with_intentions(
 ) -> History:
     """Return a history that knows what its run asked for, so that all figures agree on errors."""
     may_stop_services = thresholds.services is not None and thresholds.services < len(OFFERED)
-    may_decline = thresholds.max_declined_percent is not None
+    has_decline_limit = thresholds.max_declined_percent is not None
+    by_type = thresholds.by_type or {}
+    limited_types = [name for name, limits in by_type.items() if "max_declined_percent" in limits]
     counts_failover = thresholds.failover_declines is not None
     provoked = list_provoked_periods(acquirers, events, counts_failover=counts_failover)
     declining = _list_declining_as_planned(history, acquirers)
-    if not (may_stop_services or may_decline or declining or any(provoked.values())):
+    if not any(
+        (may_stop_services, has_decline_limit, limited_types, declining, *provoked.values())
+    ):
         return history  # which keeps what has been computed from it
 
     def allows(intent: Intent, last: ResultRecord) -> bool:
         if last.result is Result.REFUSED:
             return may_stop_services and last.code == RESTRICTED
-        acquirer = _name_acquirer(acquirers, intent)
+        acquirer, name = _name_acquirer(acquirers, intent), label(intent.request).lower()
+        may_decline = has_decline_limit or any(selects(each, name) for each in limited_types)
         if is_undecided(last):
             is_provoked = overlaps(intent.written_ms, last.heard_ms, provoked.get(acquirer, ()))
             return is_provoked or (may_decline and thresholds.undecided_percent is None)

@@ -74,7 +74,8 @@ def measure_served_share(
     """Return the lowest share of a period's requests that were served without a backlog.
 
     A backlog that is worked off after the period does not count. A decline does, and so does a
-    refusal that the run asked for, because the limit on errors judges them.
+    refusal that the run asked for, because the limit on errors judges them. The requests that were
+    in flight at its start count too, so that a long but constant latency is no backlog.
     """
     if not periods:
         return None
@@ -83,10 +84,10 @@ def measure_served_share(
     for row in sort_by_wait(history, figures.began_ms):
         is_served = row.is_answered or row.is_intended_refusal or row.code == DECLINED_BY_SYSTEM
         for number, (from_ms, to_ms, _) in enumerate(periods):
-            if from_ms <= row.due_ms <= to_ms:
-                due[number] += 1
-                served[number] += is_served and row.heard_ms <= to_ms + SLOW_MS
-    return min((part / whole for part, whole in zip(served, due, strict=True) if whole), default=1)
+            if row.due_ms <= to_ms:
+                due[number] += row.due_ms >= from_ms
+                served[number] += is_served and from_ms <= row.heard_ms <= to_ms + SLOW_MS
+    return min([1.0, *(part / whole for part, whole in zip(served, due, strict=True) if whole)])
 
 
 def add_up_approvals(history: History) -> Totals:

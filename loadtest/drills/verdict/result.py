@@ -241,7 +241,7 @@ def compute_verdict(
 def _explain(result: RunResult) -> str:
     """Say why a run is inconclusive, with the remedy if there is one."""
     unknown = [each for each in result.measured_checks if each.status is Status.UNKNOWN]
-    if result.course.unplayed or result.rows:  # the first reason is then the cause of the others
+    if result.workload is None:  # a drill's first reason is the cause of the others
         unknown = unknown[:1]
     reasons = [each.detail if each.value is None else describe_check(each) for each in unknown]
     delayed = [each for each in result.measured_checks if each.status is Status.DELAYED]
