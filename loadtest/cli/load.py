@@ -177,7 +177,7 @@ def load(
         with _errors_as_exit_2(None):
             _exec_worker(distribution, system)
     target = choose_target(topology, system, allow_real_acquirers, connections, limits)
-    _refuse_unused_options(sending, web=web, baseline=baseline is not None)
+    _refuse_unused_options(sending, limits, web=web, baseline=baseline is not None)
     options = [f"--{name}={path}" for name, path in (("html", html), ("csv", csv)) if path]
     if web and topology:
         options += [f"--max-p99-ms={limits.p99_ms or 0}"]
@@ -254,19 +254,23 @@ def load_printer(as_json: bool) -> Callable[[str], None]:
     return hang_up_on_error(progress_printer(as_json), descriptor=2 if as_json else 1)
 
 
-def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool) -> None:
+def _refuse_unused_options(
+    sending: TrafficOptions, limits: Thresholds, *, web: bool, baseline: bool
+) -> None:
     """Raise a usage error for an option that has no effect in this combination."""
     if web:
         values = click.get_current_context().params
-        implied = {"web": True, "profile": "steady", "pattern": "poisson"}
+        implied = {"web": True, "verify": False, "profile": "steady", "pattern": "poisson"}
         others = {name for name, value in values.items() if value != implied.get(name)}
         refuse_options(others - _WEB_OPTIONS, "cannot be used with --web")
     else:
         refuse_options({"web_port"}, "needs --web")
     if sending.profile != "ramp":
         refuse_options({"min_rate"}, "needs --profile ramp")
-    else:
-        refuse_options({"max_backlog_ms"}, "cannot be used with a ramp, which ends in a backlog")
+    elif limits.max_backlog_ms is not None:
+        raise click.UsageError(
+            "--max-backlog-ms cannot be used with a ramp, which ends in a backlog"
+        )
     if not baseline:
         refuse_options({"max_regression_percent"}, "needs --baseline")
 

@@ -13,12 +13,12 @@ from typing import Final, Protocol
 import click
 import msgspec
 
-from deploy.cli.options import (
-    cluster_of,
-    require_reachable,
-)
+from coordinator.tls.connections import CertificateError
+from deploy.cli.options import cluster_of, require_reachable
+from deploy.clusters import ClusterError
 from deploy.clusters.directory import directory
 from deploy.clusters.interface import Cluster
+from deploy.inputs.values import InputError
 from deploy.local import started
 from deploy.topology import Topology
 from kessai_client.discovery import detect_proxy
@@ -63,6 +63,8 @@ _CLUSTER_OPTIONS: Final = {
 }
 _START_UP_S: Final = 10.0
 """How long `--require-healthy` waits for a cluster that was just started to become whole."""
+
+_WITHOUT_CHECK: Final = "To run without checking the money, add --no-verify"
 
 _REPEATED_SHARE: Final = 0.02
 _OVERLAPPED_SHARE: Final = 0.01
@@ -124,7 +126,7 @@ class ClusterTarget:
         return traffic
 
     def prepare(self, plan: LoadPlan, criteria: Criteria, log: _Log) -> LoadPlan:
-        """Check the nodes, the machine and the disk space, and note the cluster's health."""
+        """Check the nodes, the machine and the disk space, and note the cluster's state."""
         topology = self._topology
         plan = msgspec.structs.replace(plan, nodes=reachable_nodes(topology))
         if criteria.is_ramp:
@@ -134,6 +136,10 @@ class ClusterTarget:
         check_disk_space(folder, criteria.profile, ledgers, log, _local_replicas(topology))
         wait_s = _START_UP_S if criteria.thresholds.require_healthy else 0.0
         self._before = observe(self._open(), wait_s)
+        try:
+            self._start_index = collect.attach(self._open()) if criteria.verify else None
+        except (CertificateError, ClusterError) as problem:
+            raise InputError(f"{problem}. {_WITHOUT_CHECK}") from problem
         return plan
 
     def describe(self, folder: Path, log: _Log) -> None:
@@ -146,10 +152,8 @@ class ClusterTarget:
             log(f"warning: {name} is a real acquirer, and will receive this test's card payments")
 
     def attach(self, criteria: Criteria) -> Cluster:
-        """Note where the ledger ends, if it will be checked."""
-        cluster = self._open()
-        self._start_index = collect.attach(cluster) if criteria.verify else None
-        return cluster
+        """Return the cluster."""
+        return self._open()
 
     def collect(self, plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter) -> None:
         """Record the cluster's health and events, resolve unknown outcomes, and export ledgers."""
@@ -206,6 +210,11 @@ class SystemTarget:
     def prepare(self, plan: LoadPlan, criteria: Criteria, log: _Log) -> LoadPlan:
         """Check the disk space, and send the trial payment."""
         folder, system = Path(plan.history).parent, self._system
+        if criteria.verify and not system.file.can_list:
+            raise InputError(
+                f"{self._path}: has no method charges or look_up, so lost payments and duplicate "
+                f"charges cannot be found. {_WITHOUT_CHECK}"
+            )
         check_disk_space(folder, criteria.profile, 0, log)
         requests = criteria.profile.requests / plan.terminals
         planned = system.plan(log_path(folder), requests, self._connections)
