@@ -9,7 +9,7 @@ from typing import Final
 from kessai_client.transport import monotonic_ms
 from loadtest.client.history import GeneratorSample, Line, Result, ResultRecord, Stall
 from loadtest.client.request import Request, Type
-from loadtest.evidence.attribution import LOOP_TURNS, split_response_time
+from loadtest.evidence.attribution import LOOP_TURNS
 from loadtest.evidence.metrics import SLOW_MS, quantile
 from loadtest.evidence.outcomes import is_served, is_undecided
 from loadtest.evidence.situations import is_abandoned
@@ -18,9 +18,6 @@ from node.loop_lag import LoopLag, Tick
 
 _MAX_CLIENT_TURNS: Final = 50
 """httpx needs dozens for one call. A longer wait is the system's, however busy the loop is."""
-
-_BEHIND_MS: Final = 20.0
-"""A generator that adds less to the mean request has kept its schedule."""
 
 
 def time_held_ms(busy_ms: float, lag_ms: float) -> float:
@@ -45,7 +42,7 @@ class Meter:
         """Begin a new interval of statistics."""
         self._latencies_ms: list[float] = []
         self._served = self._refused = self._undecided = self._overdue = 0
-        self._own_ms = self._total_ms = self._queued_ms = 0.0
+        self._queued_ms = 0.0
 
     def start(self) -> None:
         """Begin the first interval."""
@@ -62,8 +59,8 @@ class Meter:
         if self._is_running:
             self.write(Stall(round(tick.at_ms - tick.lag_ms, 3), round(tick.lag_ms, 3)))
 
-    def count(self, request: Request, last: ResultRecord, ready_ms: float) -> None:
-        """Count a response or timeout. Its terminal could have sent the request from `ready_ms`."""
+    def count(self, request: Request, last: ResultRecord) -> None:
+        """Count a response or timeout."""
         self._responses += last.result is not Result.UNKNOWN
         if last.result is Result.REFUSED:
             self._refused += 1
@@ -72,15 +69,8 @@ class Meter:
             self._undecided += is_undecided(last)
             self._latencies_ms.append(last.heard_ms - last.intended_ms)
             self._overdue += last.sent_ms - last.intended_ms > SLOW_MS
-            late_ms = max(0.0, last.sent_ms - ready_ms)
-            self._own_ms += late_ms + split_response_time(last).generator_ms
-            self._total_ms += late_ms + last.heard_ms - last.sent_ms
         if last.exchange:
             self._queued_ms += last.exchange.queued_ms
-
-    def count_approval(self, last: ResultRecord, ready_ms: float) -> None:
-        """Count the approval of a sale. It is a name of 0.6.0; use `count`."""
-        self.count(Request("", "", 0, type=Type.SALE), last, ready_ms)
 
     def take_progress(
         self, *, waiting: int, unknown: int, blocked_ms: dict[str, float] | None = None
@@ -100,7 +90,6 @@ class Meter:
                 queued_ms=round(self._queued_ms, 1),
             )
         )
-        is_behind = self._own_ms > _BEHIND_MS * len(self._latencies_ms)
         progress = Progress(
             at_s=round((now_ms - self._begin_ms) / 1000.0, 1),
             rate=round(self._served / elapsed_s, 1),
@@ -110,7 +99,6 @@ class Meter:
             unknown=unknown,
             waiting=waiting,
             refused=self._refused,
-            generator_share=round(self._own_ms / self._total_ms, 3) if is_behind else 0.0,
             undecided=self._undecided,
             overdue=self._overdue,
         )

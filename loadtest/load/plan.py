@@ -179,8 +179,7 @@ class Progress(msgspec.Struct, frozen=True):
     """The load generator's statistics for one second.
 
     Latencies run from the scheduled start. `heard` counts all responses so far. `waiting` requests
-    are in flight, and `unknown` of those have timed out. `generator_share` is the part of the
-    response times and late starts that was spent in the generator itself; 0 if it kept up.
+    are in flight, and `unknown` of those have timed out.
     `rate` counts served requests, and so leaves out the `undecided` declines. `overdue` counts
     the results of requests that started over a second late.
     """
@@ -193,7 +192,6 @@ class Progress(msgspec.Struct, frozen=True):
     unknown: int
     waiting: int
     refused: int = 0
-    generator_share: float = 0.0
     undecided: int = 0
     overdue: int = 0
 
@@ -201,7 +199,7 @@ class Progress(msgspec.Struct, frozen=True):
     def combine(cls, workers: Sequence[Progress]) -> Progress:
         """Sum the progress reports of several workers, keeping the highest latencies."""
         values = {name: [getattr(each, name) for each in workers] for name in cls.__struct_fields__}
-        not_summed = ("at_s", "p50_ms", "p99_ms", "generator_share")
+        not_summed = ("at_s", "p50_ms", "p99_ms")
         highest = {name: max(values.pop(name)) for name in not_summed}
         return cls(**highest, **{name: sum(each) for name, each in values.items()})
 

@@ -34,6 +34,7 @@ from kessai_client.transport import AsyncChannelPool, AsyncSender, monotonic_ms
 from loadtest.client.batch import send_batch
 from loadtest.client.history import Header, Line, Mark, Result, ResultRecord, Unsent
 from loadtest.client.request import Request
+from loadtest.evidence.outcomes import is_in_window
 from loadtest.load.background_calls import RetryTurns
 from loadtest.load.destination import choose_destination
 from loadtest.load.meter import Meter
@@ -69,6 +70,8 @@ def reversal_after(call: RecordedCall, traffic: TrafficGenerator) -> Request | N
         traffic.record_decline(call.request)
     elif call.last is not None and call.last.result is Result.OK:
         traffic.record_approval(call.request)
+    elif call.last is not None and is_in_window(call.last):
+        traffic.record_stop(call.request)
     return traffic.take_back(call.request) if call.needs_reversal else None
 
 
@@ -82,7 +85,6 @@ class _Terminal:
     context: CallContext
     sent: int = 0
     dates_closed: int = 0
-    free_at_ms: float = -math.inf
 
 
 class TerminalLoop:
@@ -253,7 +255,7 @@ class TerminalLoop:
             previous = call.last
             call.give_up()
             if call.last is not previous:  # otherwise its timeout was already reported
-                self._count(call, math.inf)
+                self._count(call)
 
     def _count_unsent(self, index: int) -> int:
         """Record and return how many of a terminal's requests were due but never sent."""
@@ -348,7 +350,6 @@ class TerminalLoop:
 
     def _free(self, index: int, result: ResultRecord | None) -> None:
         """Queue a terminal for its next turn, after the first result of its request."""
-        self._terminals[index].free_at_ms = monotonic_ms()
         self._timetable.release(index)
         if self._driver:
             self._driver.advance(index, result)
@@ -402,7 +403,7 @@ class TerminalLoop:
             )
 
         call = create_call(call_id, action.request)
-        self._spawn(self._serve(index, call, action.again, max(due_ms, terminal.free_at_ms)))
+        self._spawn(self._serve(index, call, action.again))
         if action.companion:
             companion = create_call(f"{call_id}+", action.companion)
             self._spawn(self._serve_companion(terminal, companion))
@@ -413,10 +414,8 @@ class TerminalLoop:
         if call.needs_reversal:
             self._reverse(terminal, call, terminal.traffic.take_back(call.request))
 
-    async def _serve(
-        self, index: int, call: RecordedCall, is_repeat: bool, ready_ms: float
-    ) -> None:
-        """Run a call that could have begun at `ready_ms`. Its first result frees the terminal.
+    async def _serve(self, index: int, call: RecordedCall, is_repeat: bool) -> None:
+        """Run a call. Its first result frees the terminal.
 
         After a timeout, retries continue, or the payment is reversed if the customer paid by
         another method.
@@ -430,7 +429,7 @@ class TerminalLoop:
             """Count a result, reverse the payment if that is required, and free the terminal."""
             nonlocal is_waiting, is_reversed
             is_reversed = call.needs_reversal
-            self._count(call, ready_ms)
+            self._count(call)
             self._reverse(terminal, call, reversal_after(call, traffic))
             if is_waiting:
                 is_waiting = False
@@ -449,8 +448,7 @@ class TerminalLoop:
 
     async def _run_aside(self, terminal: _Terminal, call: RecordedCall) -> None:
         """Run a call for which its terminal does not wait."""
-        count = partial(self._count, ready_ms=math.inf)
-        await self._run_call(terminal, call, count, in_background=True)
+        await self._run_call(terminal, call, self._count, in_background=True)
 
     async def _run_call(
         self,
@@ -467,8 +465,8 @@ class TerminalLoop:
         finally:
             self._calls.discard(call)
 
-    def _count(self, call: RecordedCall, ready_ms: float) -> None:
-        """Count and report a call's latest result. It could have been sent from `ready_ms`."""
+    def _count(self, call: RecordedCall) -> None:
+        """Count and report a call's latest result."""
         assert call.last is not None
-        self._meter.count(call.request, call.last, ready_ms)
+        self._meter.count(call.request, call.last)
         self._report(call.request, call.last)

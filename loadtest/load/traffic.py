@@ -387,6 +387,11 @@ class TrafficGenerator(RequestBuilder):
         if request is self._chosen or (is_card and request.type in (Type.SALE, Type.AUTHORISE)):
             self._payments = [each for each in self._payments if each.request is not request]
 
+    def record_stop(self, request: Request) -> None:
+        """Forget a request that a service window refused, and the balance that counted on it."""
+        self._forget(request)
+        self._balances.pop((request.service, request.card_token), None)
+
     # --- after a fault slip ----------------------------------------------------------------------
 
     def after_slip(self, request: Request) -> Request | None:
@@ -406,12 +411,15 @@ class TrafficGenerator(RequestBuilder):
         """
         if request.type not in REVERSIBLE:
             return None
-        self._payments = [each for each in self._payments if each.request is not request]
-        self._recent_requests = [each for each in self._recent_requests if each is not request]
-        self._next = [each for each in self._next if each.request.original_key != request.key]
+        self._forget(request)
         if request.type not in PAYS:
             self._credit_balance(request, -request.amount_minor)
         return self.follow(request, Type.REVERSAL, request.amount_minor)
+
+    def _forget(self, request: Request) -> None:
+        self._payments = [each for each in self._payments if each.request is not request]
+        self._recent_requests = [each for each in self._recent_requests if each is not request]
+        self._next = [each for each in self._next if each.request.original_key != request.key]
 
     # --- stored value ----------------------------------------------------------------------------
 
@@ -486,8 +494,3 @@ def dcc_offer(draw: Random, amount_minor: int) -> Dcc:
     """Convert a JPY amount to a random card currency, for dynamic currency conversion."""
     currency, rate, minor_per_yen = draw.choice(_RATES)
     return Dcc(max(1, round(amount_minor * minor_per_yen)), currency, rate)
-
-
-# Names from earlier releases.
-Desk = RequestBuilder
-Till = TrafficGenerator
