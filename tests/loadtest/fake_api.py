@@ -155,7 +155,8 @@ class CliHarness:
         self.topology = str(fake_api.write_topology(home))
 
     def run(self, command: str, *arguments: str) -> Result:
-        command_line = [command, "--topology", self.topology, *arguments]
+        usual = ["--no-verify"] if command == "load" else []  # the fake has no ledger to export
+        command_line = [command, "--topology", self.topology, *usual, *arguments]
         return CliRunner().invoke(main, command_line, catch_exceptions=False)
 
     def histories(self) -> list[History]:

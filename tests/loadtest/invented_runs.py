@@ -44,7 +44,8 @@ _FINDINGS = tuple(Finding(e, "?", Verdict.PASS, 10) for e in ("lost_approval", "
 class Sent:
     """A request from a terminal of its own. The generator caused `late_ms` of its `wait_ms`.
 
-    `record` has more fields for its last result. Without a `result`, none was recorded.
+    `request` and `record` have more fields for it and for its last result.
+    Without a `result`, none was recorded.
     """
 
     due_ms: float
@@ -57,6 +58,7 @@ class Sent:
     late_ms: float = 0
     log_index: int = 0
     record: dict = field(default_factory=dict)
+    request: dict = field(default_factory=dict)
 
 
 def sales(changed=(), **changes):
@@ -99,7 +101,9 @@ def list_lines(requests, extra=()):
 def _list_call(number, sent):
     service, kind = sent.name.upper().split()
     terminal = f"T{number}"
-    request = Request("M", terminal, 1, 1, service=Service[service], type=Type[kind])
+    request = Request(
+        "M", terminal, 1, 1, service=Service[service], type=Type[kind], **sent.request
+    )
     call_id, key, sent_ms = f"{terminal}/1", request.key, sent.due_ms + sent.late_ms
     times_ms = sent.due_ms, sent_ms, sent.due_ms + sent.wait_ms
     yield Intent(call_id, key, sent.due_ms, sent_ms, request, again=sent.is_repeat)
@@ -144,6 +148,15 @@ def judge_load(folder, requests, *options, extra=(), **criteria):
     return result
 
 
+def judge_history(history, thresholds, acquirers=(), profile=STEADY, baseline=None):
+    """Return the result of a load test in memory, whose money is not checked."""
+    criteria = Criteria(WORKLOAD, profile, thresholds, verify=False, baseline=baseline)
+    evidence, summary = Evidence(history, (), (), acquirers=acquirers), summarise_events(())
+    return evaluate_run(
+        prepare_run(thresholds, summary, evidence, criteria=criteria, has_books=False)
+    )
+
+
 def parse_drill(thresholds):
     """Return a drill with this TOML as its thresholds."""
     steps = [{"do": "steady", "for_s": 1}]
@@ -152,10 +165,19 @@ def parse_drill(thresholds):
 
 def judge_drill(requests, thresholds="", *, extra=(), logged=NO_FAULT):
     """Return the verdict of a drill in whose ledgers the checkers find nothing."""
-    evidence = Evidence(gathered(list_lines(requests, extra)), (), ())
-    limits = parse_drill(thresholds).thresholds
+    return _judge_checked(list_lines(requests, extra), parse_drill(thresholds).thresholds, logged)
+
+
+def judge_checked_load(requests, *options, extra=()):
+    """Return the result of a load test in whose ledgers the checkers find nothing."""
+    criteria = Criteria(WORKLOAD, STEADY, parse_options(*options))
+    return _judge_checked(list_lines(requests, extra), criteria.thresholds, (), criteria)
+
+
+def _judge_checked(lines, thresholds, logged, criteria=None):
+    evidence, summary = Evidence(gathered(lines), (), ()), summarise_events(logged)
     with patch("loadtest.drills.verdict.measurement.run_checkers", return_value=_FINDINGS):
-        return evaluate_run(prepare_run(limits, summarise_events(logged), evidence, logged))
+        return evaluate_run(prepare_run(thresholds, summary, evidence, logged, criteria=criteria))
 
 
 def list_misses(result):

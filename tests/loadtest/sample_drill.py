@@ -107,10 +107,12 @@ def add_events(folder: Path, *more: AnyEvent) -> None:
 
 def seal(folder: Path, drill: Drill = DRILL) -> None:
     """Compute the verdict from the folder's files, and seal it."""
+    target = drill.changed(topology.find(drill.topology))
+    record.begin(folder, drill, target)
     record.seal(
         folder,
         drill,
-        drill.changed(topology.find(drill.topology)),
+        target,
         evaluate_folder(folder, drill.thresholds),
         command="kessai drill run leader-crash --seed 7",
         started_at="2026-11-23T20:00:00+09:00",

@@ -31,9 +31,8 @@ from loadtest.drills.faults.process import Kill
 from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.load import MeasureCapacity
 from loadtest.drills.verdict import record
-from loadtest.drills.verdict.checks import Measurements
-from loadtest.drills.verdict.result import Row, RunResult, RunSummary, compute_verdict
-from loadtest.evidence.events import CutoverStepDone, EventLog, LoadFitted
+from loadtest.drills.verdict.result import Row, RunResult, RunSummary
+from loadtest.evidence.events import CutoverStepDone, EventLog
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Usage
 from loadtest.load.generator import GeneratorFailed
@@ -41,7 +40,6 @@ from loadtest.load.plan import Progress
 from loadtest.reports.markdown import escape_markdown, markdown
 from loadtest.runs.progress import CurrentStep, ProgressReporter
 from tests.loadtest.load.test_traffic_files import EXAMPLES
-from tests.loadtest.sample_drill import write_sample_drill
 
 TABLE, REPLAY = f"--rate-table={EXAMPLES}/rates.csv", f"--replay={EXAMPLES}/sales.csv"
 SECOND = Progress(3.0, 59.0, 8.0, 31.0, 170, 1, 4)
@@ -66,7 +64,8 @@ def test_drill_show_prints_a_file_that_loads_as_the_same_drill(tmp_path: Path) -
     path = tmp_path / "copy.toml"
     path.write_text(kessai("show", "leader-crash").output)
     original = find("leader-crash")
-    assert msgspec.structs.replace(load(path), name=original.name) == original
+    assert not load(path).is_built_in
+    assert msgspec.structs.replace(load(path), name=original.name, is_built_in=True) == original
     assert kessai("show", "tea-break").exit_code == 1
 
 
@@ -87,7 +86,7 @@ class FakeDrillRunner:
     def __call__(
         self, drill: Any, topology: Any, root: Path, options: RunOptions, reporter: ProgressReporter
     ) -> DrillResult:
-        self.exact, self.traffic, self.load = options.exact, options.traffic, drill.load
+        self.traffic, self.load = options.traffic, drill.load
         self.steps = drill.steps
         self.seeds.append(options.seed)
         reporter.log("-- kill a1 (leader)")
@@ -279,18 +278,17 @@ def test_live_status_line_is_shown_only_on_a_tty(terminal: bool) -> None:
         assert (words in written.getvalue()) is terminal
 
 
-@pytest.mark.parametrize(("options", "exact"), [((), False), (("--rate", "5,000"), True)])
-def test_drill_requires_the_exact_rate_only_if_the_user_set_it(fake_runner, options, exact):
-    """A drill must reach its request rate exactly only if the user chose that rate."""
+@pytest.mark.parametrize(("options", "rate"), [((), 50), (("--rate", "5,000"), 5000)])
+def test_drill_runs_at_a_light_rate_unless_the_user_sets_one(fake_runner, options, rate):
     assert kessai("run", "leader-crash", *options).exit_code == 0
-    assert fake_runner.exact is exact
+    assert fake_runner.load.rate == rate
 
 
 @pytest.mark.soak(ci=True)
 def test_capacity_command_does_not_require_the_load_to_reach_the_peak_rate(fake_runner, tmp_path):
     """`kessai capacity --peak` does not make the peak a request rate that its drill must reach."""
     CliRunner().invoke(main, ["capacity", "--peak", "9000", "--out", str(tmp_path / "c.html")])
-    assert fake_runner.exact is False
+    assert fake_runner.load.rate == 50
 
 
 @pytest.mark.parametrize(("topology", "states"), [("one-site-3node", 2), ("renewed-3node", 3)])
@@ -358,27 +356,6 @@ def test_drill_batch_exits_with_the_worst_status_and_writes_junit(
     assert int(root.get("failures")) + int(root.get("errors")) == bool(status)
 
 
-@pytest.mark.parametrize(("played", "is_reduced"), [(20, True), (30, False)])
-def test_json_junit_and_batch_summary_state_a_reduced_rate(
-    tmp_path, monkeypatch, played, is_reduced
-):
-    evidence = record.read(write_sample_drill(tmp_path / "evidence"))
-    sample = evidence.verdict
-    summary = dataclasses.replace(sample.course, fit=LoadFitted(30, played, 60))
-    measured = Measurements(sample.figures, summary, sample.findings)
-    verdict = compute_verdict(evidence.drill.thresholds, measured)
-    document = json.loads(
-        execution.runs_as_json(evidence.drill, [DrillResult(verdict, tmp_path)], verdict.ruling)
-    )
-    assert document["runs"][0]["rate_reduced"] is is_reduced
-    monkeypatch.setattr(batch, "_run_child", lambda _: {**document, "elapsed_s": 1})
-    done = kessai("run", "demo", "leader-crash", f"--junit={tmp_path}/j.xml")
-    assert ("(load reduced to 20 requests/s)" in done.stdout) is is_reduced
-    output = ElementTree.parse(tmp_path / "j.xml").findtext(".//system-out")
-    (load_line,) = re.findall("(?im)^load: .*", output)
-    assert set(re.findall(r"\b[23]0\b", load_line)) == {str(played), "30"}
-
-
 def test_an_interrupted_batch_reports_the_remaining_drills_as_errors(tmp_path, monkeypatch):
     monkeypatch.setattr(batch, "_run_child", Mock(side_effect=KeyboardInterrupt))
     names = ("demo", "leader-crash", "site-loss")
@@ -427,7 +404,7 @@ def test_drill_batch_passes_its_traffic_options_to_each_drill(
         peak,
         fault_at_s,
     )
-    assert (fake_runner.load.rate, fake_runner.exact) == (20, False)
+    assert fake_runner.load.rate == 20
 
 
 def test_drill_batch_passes_verbose_to_each_drill(child):

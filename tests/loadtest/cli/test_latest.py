@@ -45,7 +45,7 @@ def failed_load_test(state):
     with Recorder(folder / HISTORY) as history:
         history.write(Mark("load began", 0))
         history.write(Mark("arrivals stopped", 1000))
-    criteria = Criteria(WORKLOAD, STEADY, Thresholds())
+    criteria = Criteria(WORKLOAD, STEADY, Thresholds(), verify=False)
     seal_load_test(folder, criteria, evaluate_folder(folder, criteria), MANIFEST)
 
 
@@ -54,12 +54,10 @@ def test_report_of_latest_shows_a_failed_load_test_instead_of_an_older_pass(fail
     assert NEWER in kessai("report", "latest").stdout
 
 
-def test_verify_of_latest_warns_of_a_failed_load_test_without_ledgers(failed_load_test):
-    """`kessai verify latest` warns if it skips a newer, failed load test that has no ledgers."""
+def test_verify_of_latest_takes_a_failed_load_test_without_ledgers(failed_load_test):
     result = kessai("verify", "latest")
-    assert result.exit_code == 0
-    assert NEWER in result.stderr
-    assert "verdict FAIL" in result.stderr
+    assert (result.exit_code, result.stderr) == (0, "")
+    assert f"{NEWER}: the verdict was fail" in result.stdout
 
 
 def test_multi_run_report_warns_when_latest_skips_a_newer_load_test(failed_load_test):

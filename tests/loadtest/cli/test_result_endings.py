@@ -12,6 +12,7 @@ from loadtest.cli.drill.capacity import capacity
 from loadtest.cli.output import explain, explain_option, load_verdict_lines, show
 from loadtest.drills.runner import DrillResult
 from loadtest.evidence.events import CapacityMeasured
+from loadtest.evidence.saturation import Bottleneck, Saturation
 from tests.compatibility.command_line import kessai
 from tests.loadtest.invented_runs import NO_FAULT, judge_drill, judge_load, sales, with_refunds
 from tests.loadtest.own_system.shop import Shop
@@ -64,10 +65,17 @@ def test_drill_shows_and_names_a_missed_limit_on_a_type():
 
 
 def test_capacity_ends_with_each_state_against_the_peak():
+    def measure(state, rate, bottleneck=None):
+        saturation = Saturation(
+            began_ms=0, from_ms=0, to_ms=1000, in_flight=50, rates=(rate,), bottleneck=bottleneck
+        )
+        is_bound = bottleneck is not None
+        return CapacityMeasured(state, "", rate, 300, lower_bound=is_bound, saturation=saturation)
+
     states = [
-        CapacityMeasured("healthy", "正常", 450, 300),
-        CapacityMeasured("one node down", "ノード停止", 240, 300, lower_bound=True),
-        CapacityMeasured("one site down", "拠点停止", 150, 300),
+        measure("healthy", 450),
+        measure("one node down", 240, Bottleneck.TERMINALS),
+        measure("one site down", 150),
     ]
     *lines, last = print_drill(judge_drill(sales(), logged=[*NO_FAULT, *states]))
     assert lines[-3:] == [

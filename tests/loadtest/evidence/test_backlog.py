@@ -2,11 +2,10 @@
 
 from dataclasses import replace
 
-import msgspec
 import pytest
 
 from loadtest.client.history import Result
-from loadtest.drills.definition.drill import find, likely_mistakes
+from loadtest.drills.definition.drill import likely_mistakes
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.verdicts.metrics import Metric
@@ -60,17 +59,11 @@ def test_hiccup_in_the_last_moment_counts_as_cleared():
     assert judge(sales([98], wait_ms=400)).backlog.cleared_ms == 400
 
 
-def test_limit_is_missed_without_a_fault():
-    assert judge_drill(sales()).backlog is None
-    assert list_misses(judge_drill(sales(), "max_backlog_ms = 60000")) == MISSED
-
-
-def test_limit_without_a_fault_is_warned_of_before_the_run():
-    assert "max_backlog_ms" in next(likely_mistakes(parse_drill("max_backlog_ms = 500")))
-    with_fault = msgspec.structs.replace(
-        parse_drill("max_backlog_ms = 500"), steps=find("leader-crash").steps
-    )
-    assert not list(likely_mistakes(with_fault))
+def test_limit_applies_without_a_fault():
+    requests = sales(range(50, 61, 2), wait_ms=2000)
+    assert list_misses(judge_drill(requests, "max_backlog_ms = 3000")) == []
+    assert list_misses(judge_drill(requests, "max_backlog_ms = 2999")) == MISSED
+    assert not list(likely_mistakes(parse_drill("max_backlog_ms = 3000")))
 
 
 def test_backlog_of_the_generator_is_inconclusive():

@@ -1,26 +1,17 @@
 """Downtime that is still open when the load's arrivals stop."""
 
 import pytest
-from msgspec.structs import replace
 
 from loadtest.client.history import Mark, Result, gathered
-from loadtest.client.history_file import Recorder
 from loadtest.drills.definition.thresholds import Thresholds
 from loadtest.drills.verdict.checks import Measurements
-from loadtest.drills.verdict.criteria import Criteria
-from loadtest.drills.verdict.evaluation import evaluate_folder
-from loadtest.drills.verdict.record import seal_load_test
 from loadtest.drills.verdict.result import RunSummary, compute_verdict
-from loadtest.drills.verdict.verify import verify
-from loadtest.evidence import format2
 from loadtest.evidence.events import Healed, Injected
 from loadtest.evidence.metrics import measure
-from loadtest.evidence.ruling import Ruling
-from loadtest.gate.unfinished import HISTORY
 from loadtest.reports.build import gap_ended
 from loadtest.reports.model import DowntimeEnd
+from loadtest.verdicts.checks import Status, check_downtime
 from tests.loadtest.evidence.test_metrics import request
-from tests.loadtest.gate.test_gate import MANIFEST, STEADY, WORKLOAD
 
 
 def run(from_ms, until_ms, result=Result.OK, to_ms=10_000):
@@ -48,8 +39,7 @@ def test_request_stalled_at_the_end_of_the_load_counts_as_downtime():
 def test_outage_without_recovery_fails_any_downtime_threshold(result):
     figures = measure(gathered(run(9_800, 10_100, result)))
     assert (figures.downtime_ongoing, figures.longest_gap_ms) == (True, 300)
-    (check,) = check_thresholds(figures, Thresholds(max_downtime_ms=1e9), defaults=False)
-    assert check.ruling is Ruling.FAIL
+    assert check_downtime(figures, 1e9).status is Status.MISSED
     measured = Measurements(figures, RunSummary(), ())
     assert compute_verdict(Thresholds(longest_gap_ms=1e9), measured).rows[0].good is False
     assert gap_ended(figures, [Injected(0, "kill", ("a1",), at_ms=9_790)]) is DowntimeEnd.NEVER
@@ -72,27 +62,3 @@ def test_single_payment_resolved_after_the_load_counts_as_a_wait_but_not_downtim
     figures = measure(gathered(run(2_000, 25_000, result, to_ms=2_050)))
     assert not figures.downtime_ongoing
     assert (figures.longest_gap_ms, figures.longest_wait_ms) == (60, 23_000)
-
-
-def test_evidence_format_2_leaves_unknown_outcomes_out_of_the_longest_wait():
-    """Old evidence (format 2) is re-evaluated by its own rule, which ignored timed-out payments."""
-    assert format2.measure(gathered(run(9_000, 20_000, Result.UNKNOWN))).longest_wait_ms == 10
-
-
-@pytest.mark.parametrize(("number", "ruling"), [(2, Ruling.PASS), (3, Ruling.FAIL)])
-def test_load_test_recheck_uses_the_downtime_rule_of_the_recorded_format_version(
-    tmp_path, number, ruling
-):
-    """Verifying an old load test computes downtime the way its release did."""
-    with Recorder(tmp_path / HISTORY) as recorder:
-        for line in run(9_000, 17_000):
-            recorder.write(line)
-    criteria = Criteria(WORKLOAD, STEADY, Thresholds(max_downtime_ms=3_000))
-    seal_load_test(
-        tmp_path,
-        criteria,
-        evaluate_folder(tmp_path, criteria, number),
-        replace(MANIFEST, format=number),
-    )
-    verified = verify(tmp_path)
-    assert (verified.holds, verified.now) == (True, ruling)

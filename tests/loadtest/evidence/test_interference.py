@@ -9,8 +9,7 @@ from msgspec.structs import replace as changed
 from loadtest.client.history import CoreWait, GeneratorSample, Result, gathered
 from loadtest.evidence.attribution import Cause, Stage, attribute
 from loadtest.evidence.breakdown import break_down
-from loadtest.evidence.interference import find_limit
-from loadtest.evidence.usage import Limit, crowded_by, summarise_usage
+from loadtest.evidence.usage import crowded_by, summarise_usage
 from loadtest.reports.latency_text import as_text
 from tests.loadtest.timed_history import (
     FULL_OF_OTHERS,
@@ -34,7 +33,6 @@ def test_time_in_a_lagging_generator_is_not_booked_as_network():
     history = timed_history(change=lambda at: {"network_ms": 200, "lag_ms": 50})
     found = break_down(history, 1000.0)
     assert (found.cause, found.slow.stages_ms[Stage.NETWORK]) == (Cause.GENERATOR, 0)
-    assert find_limit(attribute(history)) is Limit.GENERATOR
 
 
 def test_generator_that_is_paused_many_times_during_a_request_leaves_no_time_to_the_network():
@@ -56,7 +54,6 @@ def test_leadership_transfer_is_charged_to_a_leader_only_after_lasting_starvatio
 def test_slow_network_is_named_despite_the_usual_lag():
     history = timed_history(change=lambda at: {"network_ms": 200, "lag_ms": 3})
     assert cause_of(history) is Cause.NETWORK
-    assert find_limit(attribute(history)) is None
 
 
 @pytest.mark.parametrize("terminals", [500, 5])
@@ -66,7 +63,6 @@ def test_starved_leader_is_named_instead_of_its_disk_or_the_network(terminals):
     )
     found = break_down(sampled(history, QUIET), 1000.0)
     assert (found.cause, found.slow.stages_ms[Stage.NETWORK]) == (Cause.PROCESSING, 0)
-    assert find_limit(attribute(history), terminals=True) is None
 
 
 @pytest.mark.parametrize(
@@ -75,7 +71,6 @@ def test_starved_leader_is_named_instead_of_its_disk_or_the_network(terminals):
 def test_leader_that_is_starved_by_work_outside_the_cluster_is_not_named(sample, cause):
     history = sampled(timed_history(lambda at: STARVED), sample)
     assert cause_of(history) is cause
-    assert find_limit(attribute(history)) is Limit(cause)
 
 
 @pytest.mark.parametrize(
@@ -97,13 +92,12 @@ def test_crowding_while_the_backlog_drains_does_not_explain_the_outage_before_it
     )
     history = replace(failover, machine=tuple(samples))
     assert cause_of(history) is Cause.RETRIES
-    assert find_limit(attribute(history)) is None
 
 
-def test_crowded_machine_does_not_explain_requests_without_a_response():
+def test_crowded_machine_is_not_the_cause_of_requests_without_a_response():
     unanswered = {"result": Result.UNKNOWN, "stages": None, "retry_ms": 10_000}
     history = sampled(timed_history(change=lambda at: unanswered), FULL_OF_OTHERS)
-    assert find_limit(attribute(history)) is None
+    assert cause_of(history) is not Cause.MACHINE
 
 
 @pytest.mark.parametrize(
@@ -164,4 +158,3 @@ def test_usage_sums_the_workers_and_is_none_without_samples():
     assert (usage.generator_cores, usage.max_lag_ms) == (0.5, 20)
     assert (usage.others_share, usage.cluster_cores) == (QUIET.others_share, QUIET.cluster_cores)
     assert summarise_usage(gathered([]), 0, 2000) is None
-    assert find_limit([]) is None

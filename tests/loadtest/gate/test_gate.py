@@ -15,9 +15,10 @@ from loadtest.client.history import Intent, Mark, Reply, Result, ResultRecord, g
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
 from loadtest.drills.definition.thresholds import Thresholds
-from loadtest.drills.verdict.baseline import Workload, check_regressions, read_baseline
+from loadtest.drills.verdict.baseline import Workload, read_baseline
 from loadtest.drills.verdict.criteria import Criteria
 from loadtest.drills.verdict.evaluation import evaluate_folder
+from loadtest.drills.verdict.ramp import judge_steps, sustained_rate, without_sliver
 from loadtest.drills.verdict.record import seal_load_test
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
@@ -36,7 +37,6 @@ from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
 from loadtest.reports import load_test
 from loadtest.runs.seal import write_json
-from loadtest.verdicts.text import display
 from tests.loadtest.load.test_load_results import queued
 from tests.loadtest.load.test_traffic_files import EXAMPLES
 
@@ -74,7 +74,9 @@ def run(tmp_path):
                         reply = Reply(key, 2, code, "", "", 0, None, 0, 0, "")
                         last = msgspec.structs.replace(last, result=Result.DECLINED, reply=reply)
                     history.write(last)
-        wanted = Criteria(WORKLOAD, profile, Thresholds(**limits or {}), **criteria)
+        wanted = Criteria(
+            WORKLOAD, profile, Thresholds(**limits or {}), **{"verify": False} | criteria
+        )
         outcome = evaluate_folder(tmp_path, wanted)
         seal_load_test(tmp_path, wanted, outcome, MANIFEST)
         assert verify(tmp_path).holds
@@ -138,8 +140,10 @@ def test_load_ramp_reports_the_highest_rate_within_the_limits(run):
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("code", ["68", "91"])
 def test_load_test_fails_if_an_acquirer_leaves_payments_undecided(run, code):
-    assert (run(code="05").ruling, run(code=code).ruling) == (Ruling.PASS, Ruling.FAIL)
-    assert (run(RAMP, code="05").sustained_rate, run(RAMP, code=code).sustained_rate) == (30, 0)
+    assert run(code=code).ruling is Ruling.FAIL
+    allowed = {"max_declined_percent": 60}
+    assert run(RAMP, code="05", limits=allowed).sustained_rate == 30
+    assert run(RAMP, code=code, limits=allowed).sustained_rate == 0
     for limit in ("max_error_percent", "max_declined_percent"):
         assert run(code=code, limits={limit: 50}).ruling is Ruling.PASS
         assert run(code=code, limits={limit: 49}).ruling is Ruling.FAIL
@@ -148,8 +152,8 @@ def test_load_test_fails_if_an_acquirer_leaves_payments_undecided(run, code):
 def test_ramp_step_that_builds_a_backlog_is_not_counted_as_sustained():
     """A load level counts as sustained only if the cluster keeps up without a growing queue."""
     history = gathered(queued(3 * [10] + 3 * [20] + 3 * [30], capacity=18))
-    steps, _ = ramp.judge_steps(history, measure(history), RAMP, Thresholds())
-    assert ramp.sustained_rate(steps) == 10
+    steps, _ = judge_steps(history, measure(history), RAMP, Thresholds())
+    assert sustained_rate(steps) == 10
     assert [round(each.served_per_s) for each in steps] == [10, 18, 18]
 
 
@@ -157,8 +161,8 @@ def test_ramp_step_that_builds_a_backlog_is_not_counted_as_sustained():
 def test_ramp_step_that_had_hardly_begun_is_left_out(stopped_ms, count):
     history = gathered(queued(3 * [10] + 3 * [20] + 3 * [30], capacity=18))
     figures = replace(measure(history), stopped_ms=measure(history).began_ms + stopped_ms)
-    steps, _ = ramp.judge_steps(history, figures, RAMP, Thresholds())
-    assert len(ramp.without_sliver(steps, figures, RAMP)) == count
+    steps, _ = judge_steps(history, figures, RAMP, Thresholds())
+    assert len(without_sliver(steps, figures, RAMP)) == count
 
 
 def test_load_ramp_stops_on_lasting_saturation_but_not_on_a_spike():
@@ -177,10 +181,11 @@ def test_load_test_without_approvals_is_refused_as_a_baseline(run, tmp_path, pro
 
 
 def test_load_test_fails_if_latency_or_rate_is_worse_than_the_baseline(run, tmp_path):
-    run()
+    profile = replace(STEADY, rate=40)  # enough for a p99
+    run(profile)
     before = read_baseline(tmp_path, WORKLOAD)
-    assert run(latency=lambda _: 59, baseline=before).ruling is Ruling.PASS
-    slower = {"latency": lambda _: 61, "baseline": before}
+    assert run(profile, latency=lambda _: 59, baseline=before).ruling is Ruling.PASS
+    slower = {"profile": profile, "latency": lambda _: 61, "baseline": before}
     assert run(**slower).ruling is Ruling.FAIL
     assert run(**slower, limits={"max_regression_percent": 25}).ruling is Ruling.PASS
     assert run(replace(STEADY, rate=20), baseline=before).ruling is Ruling.FAIL
@@ -205,12 +210,12 @@ def test_baseline_error_suggests_the_speed_option_if_replay_durations_differ(run
 
 
 def test_load_test_fails_if_it_has_more_declines_than_the_baseline_run(run, tmp_path):
-    declining = replace(run().figures, payments_approved=1)
-    checks = map(
-        display,
-        check_regressions(read_baseline(tmp_path, WORKLOAD), declining, None, Thresholds(), None),
-    )
-    assert [c.name for c in checks if c.ruling is Ruling.FAIL] == ["declined against the baseline"]
+    run()
+    before = read_baseline(tmp_path, WORKLOAD)
+    result = run(code="05", limits={"max_declined_percent": 100}, baseline=before)
+    assert [c.name for c in result.checks if c.ruling is Ruling.FAIL] == [
+        "declined against the baseline"
+    ]
 
 
 def test_replay_fails_unless_approved_totals_match_its_file_exactly(run):
@@ -239,7 +244,7 @@ def test_stored_load_test_evidence_of_each_format_passes_verification(tmp_path, 
             (tmp_path / member.name).write_bytes(archive.extractfile(member).read())
     assert bundle.read_manifest(tmp_path).format == number
     verified = verify(tmp_path)
-    assert (verified.holds, verified.now, len(verified.findings)) == (True, Ruling.PASS, 6)
+    assert (verified.holds, verified.sealed, len(verified.findings)) == (True, Ruling.PASS, 6)
 
 
 @pytest.mark.soak(ci=True)

@@ -32,7 +32,7 @@ from loadtest.gate.unfinished import HISTORY
 from loadtest.reports.figure_rows import to_row
 from loadtest.verdicts.checks import Status, compare
 from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.text import describe_source
+from loadtest.verdicts.text import describe_check, describe_source
 from tests.loadtest.gate.test_gate import MANIFEST, RAMP, STEADY, WORKLOAD
 from tests.loadtest.timed_history import BUSY, CONTENDED, HEALTHY, IDLE, STARVED, sample_at
 
@@ -79,20 +79,21 @@ def assert_printed_once(result):
     *rows, last = load_verdict_lines(result)
     assert last.partition(":")[0] == result.ruling.name
     remedy = describe_source(result.limited_by, result.usage) if result.limited_by else ""
-    for check, measured in zip(result.checks, result.measured_checks, strict=True):
+    for measured in result.measured_checks:
         text = f"  {to_row(result, measured).label.en}  "
         if result.reason and measured.status is Status.UNKNOWN:
-            text = remedy if check.name == "limit of the run" else check.text
+            text = measured.detail if measured.value is None else describe_check(measured)
         assert sum(text in line for line in (*rows, last)) == 1
-    if result.ruling is Ruling.INCONCLUSIVE:
+    if result.ruling is Ruling.INCONCLUSIVE and remedy:
         assert remedy in last
+        assert result.checks[-1].name == "limit of the run"
 
 
 @pytest.fixture
 def run(tmp_path):
     def run(trouble, machine=IDLE, profile=STEADY, unsent=0, criteria=None, **limits):
         write_run(tmp_path, profile, trouble, machine, unsent)
-        wanted = Criteria(WORKLOAD, profile, Thresholds(**limits), **criteria or {})
+        wanted = Criteria(WORKLOAD, profile, Thresholds(**limits), verify=False, **criteria or {})
         result = evaluate_folder(tmp_path, wanted)
         seal_load_test(tmp_path, wanted, result, MANIFEST)
         assert verify(tmp_path).holds
@@ -170,7 +171,7 @@ def test_last_line_names_the_limit_of_a_ramp_that_reached_its_minimum_rate(run):
     result = run(lambda at: at >= 6000 and LATE_GENERATOR, profile=RAMP, max_downtime_ms=200)
     *rows, last = load_verdict_lines(result)
     assert re.fullmatch(r"  highest sustained rate .*\)", rows[0])
-    assert re.fullmatch("  downtime .* inconclusive", rows[2])
+    assert re.fullmatch("  downtime .* inconclusive", rows[1])
     assert f"{REMEDIES[Limit.GENERATOR][0]}. {result.advice}".lower() in last.lower()
     assert "--processes" in result.advice
 
@@ -205,7 +206,7 @@ def test_starved_machine_does_not_excuse_refusals_or_wrong_totals(run):
 
 
 @pytest.mark.soak(ci=True)
-@pytest.mark.parametrize("limits", [{}, {"max_unknown": 99, "max_gap_ms": 2000}])
+@pytest.mark.parametrize("limits", [{}, {"max_unknown": 99, "max_downtime_ms": 2000}])
 @pytest.mark.parametrize(
     ("ending", "ruling"), [(UNANSWERED, Ruling.FAIL), (CUT_OFF, Ruling.INCONCLUSIVE)]
 )
@@ -219,7 +220,8 @@ def test_held_back_run_fails_for_timeouts_although_they_were_resolved(tmp_path):
     key = Request("M", "T", 1, 0, type=Type.SALE).key
     with Recorder(tmp_path / HISTORY) as history:
         history.write(ResultRecord("T0/0", key, Result.OK, 0, 0, 10_500, 9, ""))
-    result = evaluate_folder(tmp_path, Criteria(WORKLOAD, STEADY, Thresholds(max_error_percent=0)))
+    criteria = Criteria(WORKLOAD, STEADY, Thresholds(max_error_percent=0), verify=False)
+    result = evaluate_folder(tmp_path, criteria)
     assert (result.figures.unknown_at_end, result.ruling) == (0, Ruling.FAIL)
 
 
@@ -227,7 +229,7 @@ def test_downtime_from_refusals_at_the_end_is_not_excused(run):
     def trouble(at):
         return {"result": Result.REFUSED} if at > 6000 else SLOW_NODE
 
-    limits = {"max_refused_percent": 100, "max_gap_ms": 2000}
+    limits = {"max_refused_percent": 100, "max_downtime_ms": 2000}
     assert run(trouble, CONTENDED, **limits).ruling is Ruling.FAIL
 
 
@@ -267,7 +269,7 @@ def frozen(from_ms, to_ms):
 
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("machine", [IDLE, BUSY, CONTENDED, STARVED])
-@pytest.mark.parametrize("limit", ["max_gap_ms", "max_wait_ms", "max_p99_ms"])
+@pytest.mark.parametrize("limit", ["max_downtime_ms", "max_wait_ms", "max_p99_ms"])
 def test_outage_fails_although_all_other_latency_is_measured_delay(run, machine, limit):
     result = run(frozen(3000, 6000), machine, **{limit: 1000})
     assert (result.ruling, result.limited_by) == (Ruling.FAIL, None)
@@ -338,7 +340,7 @@ def test_saturated_ramp_passes_only_if_every_outcome_is_known(run, delay, ruling
     ("trouble", "ruling", "is_too_short"),
     [
         (lambda at: None, Ruling.PASS, False),
-        (frozen(3000, 3120), Ruling.PASS, True),
+        (frozen(3000, 3120), Ruling.INCONCLUSIVE, True),
         (frozen(3000, 3280), Ruling.INCONCLUSIVE, True),
         (lambda at: {"queue_ms": 10}, Ruling.FAIL, False),
         (lambda at: at % 200 == 0 and {"queue_ms": 30}, Ruling.FAIL, False),
@@ -363,11 +365,12 @@ def test_outage_fails_against_a_baseline_and_cannot_be_one(run, tmp_path, profil
         read_baseline(tmp_path, WORKLOAD)
 
 
-def test_earlier_evidence_keeps_the_rules_of_its_format(tmp_path):
-    write_run(tmp_path, STEADY, lambda at: LATE_GENERATOR, IDLE, 0)
+def test_interrupted_run_is_inconclusive_whatever_it_missed(tmp_path):
+    write_run(tmp_path, STEADY, lambda at: SLOW_NODE, IDLE, 0)
     criteria = Criteria(WORKLOAD, STEADY, Thresholds(max_p99_ms=100))
-    assert evaluate_folder(tmp_path, criteria, 4).ruling is Ruling.FAIL
-    assert evaluate_folder(tmp_path, replace(criteria, interrupted=True)).reason
+    assert evaluate_folder(tmp_path, criteria).ruling is Ruling.FAIL
+    result = evaluate_folder(tmp_path, replace(criteria, interrupted=True))
+    assert (result.ruling, "interrupted" in result.reason) == (Ruling.INCONCLUSIVE, True)
 
 
 @pytest.mark.soak(ci=True)
@@ -376,8 +379,7 @@ def test_earlier_evidence_keeps_the_rules_of_its_format(tmp_path):
     ("where", "ruling"), [("queue_ms", Ruling.FAIL), ("late_ms", Ruling.INCONCLUSIVE)]
 )
 def test_missed_rate_fails_unless_the_generator_was_late(run, name, where, ruling):
-    profile, exact = replace(STEADY, name=name), {"exact_rate": True}
-    assert run(lambda at: {where: at}, profile=profile, criteria=exact).ruling is ruling
+    assert run(lambda at: {where: at}, profile=replace(STEADY, name=name)).ruling is ruling
 
 
 def test_failed_check_is_the_last_one_above_the_verdict(run):

@@ -50,7 +50,7 @@ def test_verify_finishes_a_verdict_that_was_interrupted(tmp_path, monkeypatch):
 
     shop = Shop(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr("loadtest.gate.result.break_down_run", interrupt)
+        patch.setattr("loadtest.drills.verdict.evaluation.break_down_run", interrupt)
         done = shop.run("load", "--system", shop.path, "--rate=20", "--duration=1", "--verify")
     (run,) = (shop.state / "load").iterdir()
     assert (done.returncode, f"verify {run.name}" in done.stdout + done.stderr) == (130, True)

@@ -7,7 +7,8 @@ import signal
 
 import pytest
 
-from loadtest.gate import result, unfinished
+from loadtest.drills.verdict import evaluation, measurement
+from loadtest.gate import unfinished
 from tests.loadtest.own_system.shop import Shop
 
 pytestmark = pytest.mark.soak(ci=True)
@@ -43,7 +44,7 @@ def stopped_run(tmp_path_factory):
     """A run with a duplicate charge, which was stopped during its verdict."""
     shop = Shop(tmp_path_factory.mktemp("stopped"))
     shop.write(_CHARGES_TWICE)
-    _, run = _load(shop, "loadtest.gate.result.run_checkers")
+    _, run = _load(shop, "loadtest.drills.verdict.measurement.run_checkers")
     assert unfinished.lacks_only_verdict(run)
     return run
 
@@ -76,7 +77,7 @@ def test_a_signal_while_the_files_are_hashed_says_how_to_finish(shop):
 
 def test_a_disk_too_full_for_the_wrong_payments_still_gives_the_summary(shop):
     shop.write(_CHARGES_TWICE)
-    done, _ = _load(shop, "loadtest.gate.result.write_csv", _fill_disk)
+    done, _ = _load(shop, "loadtest.drills.verdict.evaluation.write_csv", _fill_disk)
     assert "p99" in done.stdout.partition("computing the verdict")[2], done.stderr
 
 
@@ -99,8 +100,10 @@ def test_report_says_how_to_finish(shop, run):
 
 
 def test_finishing_computes_the_verdict_once(shop, run, monkeypatch):
-    check, calls = result.run_checkers, []
-    monkeypatch.setattr(result, "run_checkers", lambda evidence: calls.append(1) or check(evidence))
+    check, calls = measurement.run_checkers, []
+    monkeypatch.setattr(
+        measurement, "run_checkers", lambda evidence: calls.append(1) or check(evidence)
+    )
     shop.run("verify", run.name)
     assert len(calls) == 1
 
@@ -120,20 +123,20 @@ def test_finishing_prints_the_same_json_as_any_verification(shop, run):
 
 
 def test_run_counts_as_running_while_it_is_being_finished(shop, run, monkeypatch):
-    check, seen = result.run_checkers, []
+    check, seen = measurement.run_checkers, []
 
     def look(evidence):
         seen.append(unfinished.lacks_only_verdict(run))
         return check(evidence)
 
-    monkeypatch.setattr(result, "run_checkers", look)
+    monkeypatch.setattr(measurement, "run_checkers", look)
     shop.run("verify", run.name)
     assert seen == [False]
 
 
 def test_finishing_on_a_full_disk_names_the_disk_and_can_be_repeated(shop, run, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(result, "write_csv", _fill_disk)
+        patch.setattr(evaluation, "write_csv", _fill_disk)
         done = shop.run("verify", run.name, "--json")
     assert (done.returncode, "No space left" in done.stderr.splitlines()[-1]) == (2, True)
     assert shop.run("verify", run.name).returncode == 1

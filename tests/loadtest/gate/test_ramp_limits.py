@@ -36,14 +36,16 @@ REFUND_LIMIT = {"refund": {"max_p99_ms": 100}}
 def run(tmp_path):
     """Seals and verifies a ramp with steps of 10, 20 and 30 requests/s."""
 
-    def run(requests, stopped_ms=9000, evidence_format=bundle.FORMAT, **limits):
+    def run(requests, stopped_ms=9000, **limits):
         (tmp_path / HISTORY).unlink(missing_ok=True)
         with Recorder(tmp_path / HISTORY) as history:
             for line in list_lines(requests, stopped_ms):
                 history.write(line)
-        criteria = Criteria(Workload("ramp", 30, 9, 1, ""), RAMP, Thresholds(**limits))
-        result = evaluate_folder(tmp_path, criteria, evidence_format)
-        manifest = bundle.Manifest("load", "", "", 1, {}, format=evidence_format)
+        criteria = Criteria(
+            Workload("ramp", 30, 9, 1, ""), RAMP, Thresholds(**limits), verify=False
+        )
+        result = evaluate_folder(tmp_path, criteria)
+        manifest = bundle.Manifest("load", "", "", 1, {})
         seal_load_test(tmp_path, criteria, result, manifest)
         assert verify(tmp_path).holds
         return result
@@ -112,7 +114,7 @@ def test_type_must_meet_its_limit_in_a_step_but_need_not_be_in_each(run, refunds
 
 
 def test_downtime_and_unknown_outcomes_are_checks_of_the_whole_run(run):
-    limits = {"max_gap_ms": 300, "by_type": {"sale": {"max_unknown": 0}}}
+    limits = {"max_downtime_ms": 300, "by_type": {"sale": {"max_unknown": 0}}}
     assert run(HEALTHY, **limits).ruling is Ruling.PASS
     trouble = [*FIRST_STEPS, Sent(6001, result=Result.UNKNOWN), *steady(8000, 9000, 30)]
     expected = {(Metric.DOWNTIME, ""), (Metric.UNKNOWN, ""), (Metric.UNKNOWN, "sale")}
@@ -163,15 +165,6 @@ def test_forged_condition_of_a_step_is_found_after_resealing(run, tmp_path):
     (tmp_path / "verdict.json").write_text(json.dumps(verdict))
     bundle.seal(tmp_path, bundle.read_manifest(tmp_path))
     assert not verify(tmp_path).holds
-
-
-def test_limits_of_format_10_still_cover_the_whole_run(run):
-    limits = {"max_p95_ms": 100, "by_type": {"sale": {"max_p99_ms": 200}}}
-    result = run(SLOW_AT_THE_TOP, evidence_format=10, **limits)
-    assert (result.ruling, result.sustained_rate) == (Ruling.FAIL, 30)
-    assert list_missed(result) == [(Metric.P95, ""), (Metric.P99, "sale")]
-    result = run(SLOW_AT_THE_TOP, evidence_format=10, max_p99_ms=100)
-    assert describe_last_step(result).en == "not sustained"
 
 
 @pytest.mark.parametrize(

@@ -23,14 +23,13 @@ import pytest
 from kessai_client.endpoints import Directory
 from kessai_client.transport import AsyncChannelPool, ChannelPool
 from loadtest.client import history_file
-from loadtest.client.history import History, Intent, Mark, Result, ResultRecord, gathered
+from loadtest.client.history import History, Intent, Mark, Result, gathered
 from loadtest.client.history_file import Recorder
-from loadtest.client.request import Call, Request, following
+from loadtest.client.request import Call, following
 from loadtest.drills.control.survey import service_probes
 from loadtest.evidence.attribution import Stage, attribute
 from loadtest.evidence.metrics import measure
 from loadtest.load.generator import Generator, GeneratorFailed
-from loadtest.load.meter import Meter
 from loadtest.load.plan import LoadPlan, Progress, ScenarioFile
 from loadtest.load.terminal_loop import TerminalLoop
 from loadtest.load.terminals import TerminalPool
@@ -362,17 +361,6 @@ async def test_load_start_time_is_recorded_with_the_same_precision_as_requests(p
     assert gathered(lines).marks[0] == Mark("load began", 1000.996)
 
 
-@pytest.mark.parametrize(("late_ms", "is_behind"), [(3, False), (300, True)])
-async def test_generator_has_a_share_of_the_latency_only_if_it_is_behind(late_ms, is_behind):
-    """Otherwise the quick responses just before a stall of the cluster would blame it."""
-    meter = Meter(0, lambda line: None)
-    meter.start()
-    result = ResultRecord("T/1", "key", Result.OK, 1000, 1000 + late_ms, 1004 + late_ms, 1, "")
-    meter.count(Request("M", "T", 1, 1), result, ready_ms=1000)
-    share = meter.take_progress(waiting=100, unknown=0).generator_share
-    assert (share >= 0.25) is is_behind
-
-
 async def test_load_ends_with_the_error_if_a_request_cannot_be_recorded(fake_api, plan):
     def write(line):
         if isinstance(line, Intent):
@@ -406,7 +394,7 @@ LOAD_SCRIPT = (
 
 
 def load_command(cli_harness: CliHarness, *arguments: str) -> list[str]:
-    options = ["--topology", cli_harness.topology, *arguments]
+    options = ["--topology", cli_harness.topology, "--no-verify", *arguments]
     return [sys.executable, "-c", LOAD_SCRIPT, str(cli_harness.home), *options]
 
 

@@ -26,8 +26,9 @@ from kessai_client.call import describe_resolution
 from loadtest.client.history import Intent, Mark, Result, ResultRecord, Unsent, gathered
 from loadtest.client.services import Service
 from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.rates import list_profile_periods, measure_served_share
 from loadtest.evidence.metrics import measure
-from loadtest.evidence.ruling import Ruling, worst
+from loadtest.evidence.ruling import Ruling
 from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import CATALOGUE, Profile
 from loadtest.load.traffic import TrafficGenerator
@@ -35,6 +36,7 @@ from loadtest.reports.load_text import list_counts
 from loadtest.verdicts.metrics import error_percent
 from node.api import errors
 from node.ledger.validation import FieldProblem
+from tests.loadtest.invented_runs import judge_history
 from tests.loadtest.load.test_load import FEW, is_serving_http, load_command
 from tests.ports import free_port
 from tests.waiting import LIMIT_S, until
@@ -42,8 +44,8 @@ from tests.waiting import LIMIT_S, until
 OK, REFUSED = [Result.OK], [Result.REFUSED]
 
 
-def ruling(results, *, profile="", heard=lambda due_ms: due_ms + 10, unsent=0, **limits):
-    """Of a run with a payment every 100 ms. With a `profile`, its rate was requested."""
+def ruling(results, *, profile="steady", heard=lambda due_ms: due_ms + 10, unsent=0, **limits):
+    """Of a run with a payment every 100 ms."""
     till = TrafficGenerator(seed=1, number=1, tag="T", business_date=20261123)
     lines = [Mark("load began", 0), Mark("arrivals stopped", 100 * len(results))]
     for number, result in enumerate(results):
@@ -51,17 +53,19 @@ def ruling(results, *, profile="", heard=lambda due_ms: due_ms + 10, unsent=0, *
         lines.append(Intent(sale.key, sale.key, due, due, sale))
         lines.append(ResultRecord(sale.key, sale.key, result, due, due, heard(due), 1, ""))
     history = gathered([*lines, Unsent("T", unsent)])
-    figures, served = measure(history), None
-    if profile:
-        shape = replace(CATALOGUE[profile], duration_s=len(results) / 10)
-        served = served_share(history, figures, shape)
-    return worst(each.ruling for each in check(figures, Thresholds(**limits), served))
+    shape = replace(CATALOGUE[profile], duration_s=max(1, len(results)) / 10)
+    return judge_history(history, Thresholds(**limits), profile=shape).ruling
+
+
+def served_share(history, profile):
+    figures = measure(history)
+    return measure_served_share(history, figures, list_profile_periods(history, figures, profile))
 
 
 @pytest.mark.parametrize("results", [[], REFUSED, [Result.UNKNOWN], [Result.DECLINED]])
 def test_load_test_without_an_approval_fails_whatever_the_thresholds(results):
     assert ruling(results, max_refused=9, max_unknown=9) is Ruling.FAIL
-    assert ruling(results, profile="steady", max_p99_ms=500) is Ruling.FAIL
+    assert ruling(results, max_p99_ms=500) is Ruling.FAIL
 
 
 def test_load_test_allows_at_most_one_percent_refusals_by_default():
@@ -72,7 +76,7 @@ def test_load_test_allows_at_most_one_percent_refusals_by_default():
 
 
 def test_load_error_rate_counts_refused_timed_out_and_unsent_requests():
-    results = 97 * OK + REFUSED + [Result.UNKNOWN]
+    results = REFUSED + [Result.UNKNOWN] + 97 * OK
     assert ruling(results, unsent=1, max_error_percent=3) is Ruling.PASS
     assert ruling(results, unsent=1, max_error_percent=2.9) is Ruling.FAIL
     assert ruling(results, unsent=1, max_error_percent=3, max_unknown=0) is Ruling.FAIL
@@ -88,20 +92,16 @@ def test_refusal_counts_in_the_load_summary_add_up_to_all_refusals():
     assert re.findall(r"\n  (\d+) refused", summarise(figures)) == ["16", "8", "4", "3"]
 
 
-def test_load_test_is_inconclusive_if_the_requested_rate_is_not_reached():
-    slow = {"results": 100 * OK, "heard": lambda due_ms: 2 * due_ms}
-    assert ruling(100 * OK, profile="steady") is ruling(**slow) is Ruling.PASS
-    assert ruling(**slow, profile="steady") is Ruling.INCONCLUSIVE
-    assert ruling(**slow, profile="steady", unsent=9) is Ruling.INCONCLUSIVE
-    assert ruling(**slow, profile="steady", unsent=9, max_unsent=0) is Ruling.FAIL
-    assert ruling(**slow, profile="steady", max_p99_ms=500) is Ruling.FAIL
+def test_load_test_fails_if_its_rate_is_not_reached():
+    assert ruling(100 * OK) is Ruling.PASS
+    assert ruling(100 * OK, heard=lambda due_ms: 2 * due_ms) is Ruling.FAIL
 
 
-def test_load_test_is_inconclusive_if_refusals_or_late_responses_make_up_its_rate():
+def test_load_test_fails_if_refusals_or_late_responses_make_up_its_rate():
     """Refused and late payments do not count towards reaching a load test's target rate."""
-    assert ruling(50 * (OK + REFUSED), profile="steady", max_refused=50) is Ruling.INCONCLUSIVE
+    assert ruling(50 * (REFUSED + OK), max_refused=50) is Ruling.FAIL
     late = ruling(90 * OK, profile="burst", heard=lambda due: due if due < 4000 else max(due, 8000))
-    assert late is Ruling.INCONCLUSIVE
+    assert late is Ruling.FAIL
 
 
 def queued(rates, capacity):
@@ -129,14 +129,13 @@ def test_traffic_files_rate_counts_as_reached_only_if_its_peak_is_served(
         gathered(queued(rates, capacity)),
         Profile(name, "", 20, len(rates), 1, shape),
     )
-    assert (served_share(history, measure(history), profile) >= 0.9) is reached
+    assert (served_share(history, profile) >= 0.9) is reached
 
 
 def test_rate_table_peak_too_short_to_hold_a_request_does_not_count_as_missed():
     """A peak in a rate file that is too brief for even one request does not count as missed."""
     profile = Profile("table", "", 2, 10, 1, (0.5, 1, 0.5), (0, 0.51, 0.52))
-    busy, idle = (gathered(queued(10 * [rate], 100)) for rate in (1, 0))
-    assert [served_share(each, measure(each), profile) for each in (busy, idle)] == [1, 0]
+    assert served_share(gathered(queued(10 * [1], 100)), profile) == 1
 
 
 @pytest.mark.parametrize("result", [Result.OK, Result.REFUSED])

@@ -56,7 +56,7 @@ def run(cli_harness, monkeypatch):
     def run(source, *options):
         (folder / "shop.py").write_text(source)
         small = ["--rate=20", "--terminals=4", "--duration=0.99", "--pattern=constant"]
-        outputs = ["--json", "--junit=load.xml"]
+        outputs = ["--no-verify", "--json", "--junit=load.xml"]
         files = ["--topology", cli_harness.topology, "-f", folder / "shop.py"]
         return run_in_process("load", *files, *small, *outputs, *options)
 

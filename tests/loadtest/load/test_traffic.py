@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 
-from loadtest.client.history import Intent, Result, ResultRecord
+import pytest
+
+from loadtest.client.history import Intent, Result, ResultRecord, gathered
 from loadtest.client.request import Call, Request, Type
 from loadtest.client.services import DECLINE_ENDINGS, Service
+from loadtest.evidence.metrics import tally
 from loadtest.load.traffic import TrafficGenerator
-from tests.loadtest.sample_evidence import generate_evidence
+from node.ledger.tables import MemoryStorage
+from tests.loadtest.sample_evidence import SampleEvidence, generate_evidence, submit
 
 TODAY, TOMORROW = 20261123, 20261124
 
@@ -75,6 +79,29 @@ def test_ledger_refuses_none_of_the_generated_traffic() -> None:
     results = Counter(line.result for line in records)
     assert results[Result.OK] > 20 * results[Result.DECLINED] > 100
     assert results[Result.MISMATCH] > 0
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_no_decline_of_the_default_mix_is_an_error(seed: int) -> None:
+    history = gathered(generate_evidence(seed=seed, terminals=2, actions=1_000).history)
+    requests = [e.request for e, last in history.calls() if last.result is Result.DECLINED]
+    assert any(request.card_token.endswith(DECLINE_ENDINGS) for request in requests)
+    assert any(Service(request.service).facts.top_ups for request in requests)
+    assert tally(history).error_counts == {}
+
+
+@pytest.mark.parametrize("is_told", [True, False])
+def test_traffic_relies_on_nothing_that_a_window_refused(is_told: bool) -> None:
+    generated = SampleEvidence(MemoryStorage(), [], [], [])
+    for terminal in map(new_terminal, range(3)):
+        for turn in range(400):
+            action = terminal.next()
+            if not 50 <= turn < 200:
+                submit(generated, action.request, turn, again=action.again)
+            elif is_told:
+                terminal.record_stop(action.request)
+    errors = tally(gathered(generated.history)).error_counts.total()
+    assert errors == 0 if is_told else errors > 10
 
 
 # --- the end of the business date -----------------------------------------------------------------

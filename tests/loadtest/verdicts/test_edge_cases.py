@@ -21,7 +21,7 @@ from loadtest.client.services import Service
 from loadtest.drills.definition.thresholds import Thresholds
 from loadtest.drills.verdict.baseline import read_baseline
 from loadtest.drills.verdict.criteria import Criteria
-from loadtest.drills.verdict.evaluation import evaluate_evidence, evaluate_folder
+from loadtest.drills.verdict.evaluation import evaluate_folder, evaluate_run, prepare_run
 from loadtest.drills.verdict.record import seal_load_test
 from loadtest.drills.verdict.result import summarise_events
 from loadtest.drills.verdict.verify import verify
@@ -86,10 +86,10 @@ def marks(stopped_ms):
 
 @pytest.fixture
 def judge(tmp_path):
-    def judge(lines, profile=STEADY, *, exact_rate=False, baseline=None, **limits):
+    def judge(lines, profile=STEADY, *, baseline=None, **limits):
         write_history(tmp_path / HISTORY, [*marks(1000 * profile.duration_s), *lines])
         thresholds = Thresholds(**limits)
-        criteria = Criteria(WORKLOAD, profile, thresholds, exact_rate=exact_rate, baseline=baseline)
+        criteria = Criteria(WORKLOAD, profile, thresholds, verify=False, baseline=baseline)
         result = evaluate_folder(tmp_path, criteria)
         seal_load_test(tmp_path, criteria, result, MANIFEST)
         assert verify(tmp_path).holds
@@ -140,11 +140,10 @@ def test_low_rate_does_not_fail_if_nothing_was_due_at_its_peak(judge):
     assert judge([*sale(1000), *sale(7000)], burst) is not Ruling.FAIL
 
 
-@pytest.mark.parametrize("exact_rate", [False, True])
 @pytest.mark.parametrize("limit", ["max_error_percent", "max_declined_percent"])
-def test_declines_that_the_user_allowed_pass(judge, limit, exact_rate):
+def test_declines_that_the_user_allowed_pass(judge, limit):
     lines = sales(lambda at: at % 200 == 0 and UNDECIDED)
-    assert judge(lines, exact_rate=exact_rate, **{limit: 25}) is Ruling.PASS
+    assert judge(lines, **{limit: 25}) is Ruling.PASS
 
 
 def one_busy_terminal():
@@ -161,17 +160,18 @@ def test_too_few_terminals_explain_unsent_requests(judge, limits):
 
 @pytest.mark.parametrize("took_ms", [1500, 2500])
 def test_run_with_a_slow_acquirer_can_be_its_own_baseline(judge, tmp_path, took_ms):
-    lines = list(sales(lambda at: {"took_ms": took_ms}))
-    judge(lines)
-    assert judge(lines, baseline=read_baseline(tmp_path, WORKLOAD)) is Ruling.PASS
+    profile = replace(STEADY, rate=15, duration_s=30)
+    lines = list(sales(lambda at: {"took_ms": took_ms}, profile))
+    judge(lines, profile)
+    assert judge(lines, profile, baseline=read_baseline(tmp_path, WORKLOAD)) is Ruling.PASS
 
 
-@pytest.mark.parametrize(("rate", "outcome"), [(30, REFUSED), (10, DECLINED)])
-def test_one_request_is_within_the_sampling_error_of_a_baseline(judge, tmp_path, rate, outcome):
-    profile = replace(STEADY, rate=rate)
+@pytest.mark.parametrize("outcome", [REFUSED, DECLINED])
+def test_one_request_is_within_the_sampling_error_of_a_baseline(judge, tmp_path, outcome):
+    profile = replace(STEADY, rate=40)
     judge(sales(profile=profile), profile)
     lines = sales(lambda at: at == 4000 and outcome, profile)
-    assert judge(lines, profile, baseline=read_baseline(tmp_path, WORKLOAD)) is Ruling.PASS
+    assert judge(lines, profile, baseline=read_baseline(tmp_path, WORKLOAD)) is Ruling.INCONCLUSIVE
 
 
 @pytest.mark.parametrize("retried_ms", [9600, 11_500])
@@ -216,7 +216,7 @@ def test_stopped_drill_fails_for_what_terminals_saw(limits):
     evidence = replace(evidence, history=replace(evidence.history, marks=marks(20_000)[1:]))
     events = [Steady(1, at_ms=0), LEADER_KILLED, Stopped("no audit of a3", at_ms=21_000)]
     summary = summarise_events(events)
-    verdict = evaluate_evidence(Thresholds(**limits), summary, evidence, logged=events)
+    verdict = evaluate_run(prepare_run(Thresholds(**limits), summary, evidence, events))
     assert verdict.ruling is Ruling.FAIL
 
 

@@ -23,7 +23,6 @@ from tests.loadtest.invented_runs import (
 )
 from tests.loadtest.sample_drill import write_sample_drill
 
-RULES = rules_of(bundle.FORMAT)
 COMPLETED = Result.OK, Result.DECLINED
 
 
@@ -43,7 +42,7 @@ def drawn(request, tmp_path):
 
 
 def is_error(sent):
-    return sent.has_timed_out or sent.result not in COMPLETED
+    return sent.has_timed_out or sent.result is not Result.OK
 
 
 def is_undecided(sent):
@@ -69,7 +68,7 @@ def find_percentiles(requests):
 @pytest.mark.parametrize("from_ms", [0, 2_000])
 def test_figures_by_type_equal_a_naive_count(drawn, from_ms):
     requests, history = drawn
-    by_type = measure_by_type(history, measure(history, from_ms), RULES, from_ms)
+    by_type = measure_by_type(history, measure(history, from_ms), from_ms)
     assert list(by_type) == sorted({sent.name for sent in requests})
     length_s = (END_MS - from_ms) / 1000
     for name, figures in by_type.items():
@@ -95,7 +94,7 @@ def test_figures_by_type_equal_a_naive_count(drawn, from_ms):
 
 def test_figures_over_time_equal_a_naive_count(drawn):
     requests, history = drawn
-    intervals = measure_over_time(history, measure(history), RULES)
+    intervals = measure_over_time(history, measure(history))
     assert len(intervals) == 10
     for second, interval in enumerate(intervals):
         due = [sent for sent in requests if sent.due_ms // 1000 == second]
@@ -112,8 +111,8 @@ def test_figures_over_time_equal_a_naive_count(drawn):
 def test_types_add_up_to_the_figures_of_the_run(drawn):
     _, history = drawn
     figures = measure(history)
-    by_type = measure_by_type(history, figures, RULES)
-    total = add_up(by_type, figures, RULES)
+    by_type = measure_by_type(history, figures)
+    total = add_up(by_type, figures)
     assert sum(part.requests for part in by_type.values()) + figures.unsent == figures.slots
     assert total.read(Metric.ERROR_PERCENT) == pytest.approx(error_percent(figures))
     for name in ("refused", "unknown", "undecided"):

@@ -11,9 +11,9 @@ import pytest
 
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
-from loadtest.gate.unfinished import is_load_test
 from loadtest.own_system.books import later_listing
 from loadtest.verdicts.metrics import Metric
+from tests.compatibility.command_line import kessai
 from tests.loadtest.verdicts.archives import unpack
 
 RULINGS = {
@@ -59,7 +59,7 @@ def corpus(tmp_path_factory):
 def check(folder):
     if later_listing.is_later_listing(folder):
         return later_listing.recheck(folder)
-    return verify(folder) if is_load_test(folder) else verify(folder)
+    return verify(folder)
 
 
 @pytest.mark.soak(ci=True)
@@ -70,22 +70,47 @@ def test_evidence_verifies_with_reworded_labels(corpus, monkeypatch, name, rulin
         monkeypatch.setattr(metric, "definition", reworded)
     verified = check(corpus / name)
     assert verified.differences == ()
-    assert (verified.holds, verified.now) == (True, ruling)
+    assert (verified.holds, verified.sealed) == (True, ruling)
+    if not later_listing.is_later_listing(corpus / name):
+        assert (verified.now, verified.is_recomputed) == (None, False)
 
 
-@pytest.mark.parametrize(
-    ("name", "key", "field", "forged"),
-    [
-        ("5/drill-outage", "rows", "value", "5 ms"),
-        ("5/drill-outage", "rows", "good", True),
-        ("6/load-baseline", "measured_checks", "value", 9),
-        ("5/load-ramp", "checks", "text", "highest sustained rate: 900 requests/s, minimum 10"),
-    ],
-)
-def test_forged_result_is_found_after_resealing(corpus, tmp_path, name, key, field, forged):
-    folder = shutil.copytree(corpus / name, tmp_path / "forged")
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize("name", RULINGS)
+def test_report_opens_earlier_evidence_with_its_sealed_verdict(corpus, tmp_path, name):
+    is_listing = later_listing.is_later_listing(corpus / name)
+    folders = [corpus / "8/own-outage", corpus / name] if is_listing else [corpus / name]
+    done = kessai("report", *map(str, folders), "--out", str(tmp_path / "report.html"))
+    assert (done.exit_code, done.stderr) == (0, "")
+    assert RULINGS[name].upper() in (tmp_path / "report.html").read_text()
+
+
+def test_changed_file_of_earlier_evidence_is_found(corpus, tmp_path):
+    folder = shutil.copytree(corpus / "5/load-baseline", tmp_path / "changed")
+    path = folder / "verdict.json"
+    path.write_text(path.read_text().replace('"fail"', '"pass"'))
+    verified = verify(folder)
+    assert (verified.holds, list(verified.altered)) == (False, ["verdict.json"])
+
+
+def test_hidden_violation_in_earlier_evidence_is_found_after_resealing(corpus, tmp_path):
+    folder = shutil.copytree(corpus / "7/own-duplicates", tmp_path / "forged")
+    assert verify(folder).holds
     stored = json.loads((folder / "verdict.json").read_text())
-    stored[key][0][field] = forged
+    for finding in stored["findings"]:
+        finding["verdict"] = "pass"
     (folder / "verdict.json").write_text(json.dumps(stored))
     bundle.seal(folder, bundle.read_manifest(folder))
-    assert len(check(folder).differences) == 1
+    verified = verify(folder)
+    assert not verified.holds
+    assert [each.what for each in verified.differences] == ["extra_charge"]
+
+
+def test_unfinished_load_test_of_an_earlier_release_is_sealed_in_todays_format(corpus, tmp_path):
+    folder = shutil.copytree(corpus / "10/own-ramp", tmp_path / "unfinished")
+    for name in (bundle.MANIFEST, "verdict.json"):
+        (folder / name).unlink()
+    assert kessai("verify", str(folder)).exit_code == 0
+    assert bundle.read_manifest(folder).format == bundle.FORMAT
+    verified = verify(folder)
+    assert (verified.holds, verified.now, verified.is_recomputed) == (True, "pass", True)

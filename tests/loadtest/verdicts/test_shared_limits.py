@@ -26,6 +26,7 @@ RUNS = {
     "rising": ([Sent(100 * n, 1 + n / 2) for n in range(100)], ()),
     "refused": (sales(FIVE, result=Result.REFUSED), ()),
     "unknown": (sales(FIVE, result=Result.UNKNOWN), ()),
+    "one unknown": (sales([5], result=Result.UNKNOWN), ()),
     "timed out": (sales(FIVE, has_timed_out=True), ()),
     "declined": (sales(FIVE, result=Result.DECLINED, response_code="51"), ()),
     "undecided": (sales(FIVE, result=Result.DECLINED, response_code="91"), ()),
@@ -41,7 +42,9 @@ MEASURED = [
     ("max_error_percent", "timed out", 5),
     ("max_error_percent", "unsent", 5),
     ("max_error_percent", "unknown", 5),
-    ("max_unknown", "unknown", 5),
+    ("max_error_percent", "declined", 5),
+    ("max_error_percent", "undecided", 5),
+    ("max_unknown", "one unknown", 1),
     ("max_refused", "refused", 5),
     ("max_refused_percent", "refused", 5),
     ("max_unsent", "unsent", 5),
@@ -67,7 +70,7 @@ def test_every_shared_limit_has_a_case():
 def test_limit_is_met_at_its_value_and_missed_below_it(tmp_path, name, run, value):
     load, drill = judge_both(tmp_path, run, {name: value})
     assert load.ruling is Ruling.PASS
-    assert drill.ruling is (Ruling.INCONCLUSIVE if run == "unknown" else Ruling.PASS)
+    assert drill.ruling is (Ruling.INCONCLUSIVE if "unknown" in run else Ruling.PASS)
     load, drill = judge_both(tmp_path, run, {name: value - 1})
     assert load.ruling is drill.ruling is Ruling.FAIL
     assert list_misses(load) == list_misses(drill) == [(SHARED_LIMITS[name], "")]
@@ -83,6 +86,7 @@ def test_limit_is_met_at_its_value_and_missed_below_it(tmp_path, name, run, valu
         ("refused", {"max_refused": 9, "max_refused_percent": 1}),
         ("unsent", {"max_unknown": 9, "max_refused": 9}),
         ("unsent", {"max_error_percent": 9, "max_unsent": 0}),
+        ("unknown", {"max_unknown": 9}),
         ("unknown", {"max_unsent": 9, "max_refused": 9}),
         ("unknown", {"max_error_percent": 9, "max_unknown": 0}),
         ("undecided", {"max_refused_percent": 9}),
@@ -127,7 +131,7 @@ def test_limit_under_both_of_its_names_is_refused(name):
 
 
 def test_max_refused_percent_can_be_given_in_python():
-    assert Thresholds(max_refused_percent=5).limits[Metric.REFUSED_PERCENT] == 5
+    assert Thresholds(max_refused_percent=5).given_limits[Metric.REFUSED_PERCENT] == 5
 
 
 @pytest.mark.parametrize("name", ["max_refused_percent", "max_refused", "max_error_percent"])
@@ -146,7 +150,10 @@ def load_own_drill(folder, limit):
 
 def test_own_system_takes_every_limit_except_that_on_declines(tmp_path):
     for name in SHARED_LIMITS.keys() - {"max_declined_percent"}:
-        assert load_own_drill(tmp_path, f"{name} = 7").thresholds.limits[SHARED_LIMITS[name]] == 7
+        assert (
+            load_own_drill(tmp_path, f"{name} = 7").thresholds.given_limits[SHARED_LIMITS[name]]
+            == 7
+        )
     with pytest.raises(DrillError, match="max_declined_percent"):
         load_own_drill(tmp_path, "max_declined_percent = 7")
 

@@ -117,7 +117,7 @@ def test_declines_without_an_acquirer_miss_a_limit_on_errors(judge):
 
 def test_default_limits_of_the_whole_run_still_hold():
     verdict = judge_drill(with_refunds(result=Result.REFUSED), "by_type.refund.max_refused = 5")
-    assert list_misses(verdict) == [(Metric.REFUSED_PERCENT, "")]
+    assert list_misses(verdict) == [(Metric.ERROR_PERCENT, "")]
 
 
 @pytest.mark.parametrize(("late_ms", "ruling"), [(350, Ruling.INCONCLUSIVE), (250, Ruling.FAIL)])
@@ -151,9 +151,7 @@ def test_any_spelling_gives_the_same_limit_as_an_option_and_in_toml():
 def test_limit_on_a_type_takes_a_unit_as_that_on_the_run_does():
     limits = parse_options("--max-p99-ms=0.3s", "--limit=refund.max_p99_ms=0.3s")
     drill = parse_drill('by_type.refund.max_p99_ms = "0.3s"')
-    assert (
-        limits.by_type == drill.thresholds.by_type == {"refund": {"max_p99_ms": limits.max_p99_ms}}
-    )
+    assert limits.by_type == drill.thresholds.by_type == {"refund": {"max_p99_ms": limits.p99_ms}}
 
 
 @pytest.mark.parametrize(
