@@ -19,7 +19,7 @@ OTHERS = sorted({path.stem for path in FOLDER.glob("acquirer-*.toml")} - {*FAILO
 
 def run(folder, name, topology):
     """Run a drill to its end, and return its verdict. Its time limits are not asserted."""
-    options = RunOptions(1, folder, "test", fitted=True)
+    options = RunOptions(1, folder, "test")
     result = run_drill(find(name), topology, folder / "cluster", options, ProgressReporter(print))
     assert (result.verdict.course.broken, result.verdict.course.unplayed) == ("", "")
     return result.verdict

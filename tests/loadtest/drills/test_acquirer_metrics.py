@@ -12,7 +12,7 @@ from loadtest.client.request import Request
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.acquirer_metrics import measure_acquirers
 from loadtest.drills.verdict.checks import Measurements
-from loadtest.drills.verdict.evaluation import evaluate_evidence
+from loadtest.drills.verdict.evaluation import evaluate_run, prepare_run
 from loadtest.drills.verdict.result import RunSummary, compute_verdict
 from loadtest.evidence.books import AcquirerBooks, BookEntry
 from loadtest.evidence.events import Healed, Injected
@@ -116,7 +116,7 @@ def test_acquirers_p99_is_not_missed_for_a_pause_of_the_generator(lag_ms, good):
     )
     evidence = dataclasses.replace(evidence, history=history)
     summary = RunSummary()
-    verdict = evaluate_evidence(Thresholds(acquirer_p99_ms=500), summary, evidence)
+    verdict = evaluate_run(prepare_run(Thresholds(acquirer_p99_ms=500), summary, evidence))
     assert [row.good for row in verdict.rows if row.what == "acquirer p50 / p99, cards"] == [good]
 
 

@@ -30,6 +30,7 @@ from loadtest.drills.definition.drill import (
     from_plain,
     load,
 )
+from loadtest.drills.definition.thresholds import OF_LOAD_TESTS
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.steps.base import describe_step
 from loadtest.drills.steps.load import Steady
@@ -153,7 +154,7 @@ def test_short_form_drill_gets_the_standard_warm_up_and_recovery_steps(drill_fil
     assert [describe_step(step).split()[0] for step in drill.steps] == (
         ["steady", "cut", "operators", "hold", "services", "heal", "operators", "whole", "steady"]
     )
-    assert drill.load.rate == 150.0
+    assert drill.load.rate == 50.0
     assert (drill.title, drill.title_ja) == ("t", "t")
 
 
@@ -212,6 +213,6 @@ def test_arbitrary_toml_table_parses_as_a_drill_or_raises_value_error(top, do, k
 
 def test_drill_file_reference_documents_every_key_and_has_a_valid_example(drill_file):
     page = (PROJECT / "docs" / "drill-files.md").read_text("utf-8")
-    assert KEYS - {"name"} <= set(re.findall(r"`(\w+)[`.]", page))
+    assert KEYS - {"name", "is_built_in", *OF_LOAD_TESTS} <= set(re.findall(r"`(\w+)[`.]", page))
     drill_file.write_text(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[0], "utf-8")
     assert load(drill_file).thresholds.longest_gap_ms == 2000

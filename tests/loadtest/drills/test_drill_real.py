@@ -48,7 +48,7 @@ def run_short_drill(
         name="short",
         steps=steps,
         thresholds=Thresholds(**thresholds),
-        load=Load(rate=60, terminals=20, min_rate=5),
+        load=Load(rate=60, terminals=20),
     )
     options = RunOptions(5, folder / "evidence", "test")
     reporter = ProgressReporter(log, lambda second: log(f"second {second.at_s:.0f}"))

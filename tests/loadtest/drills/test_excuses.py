@@ -1,4 +1,4 @@
-"""What excuses a drill: measured delay, and in evidence format 5 a crowded machine."""
+"""What excuses a drill: only measured delay."""
 
 import dataclasses
 
@@ -17,8 +17,6 @@ from loadtest.reports.build import build
 from tests.loadtest.drills.test_overload_drills import COPED
 from tests.loadtest.sample_drill import (
     DRILL,
-    KILLED_MS,
-    SETTLED_MS,
     add_events,
     seal,
     write_unsealed,
@@ -28,7 +26,6 @@ from tests.loadtest.timed_history import (
     CONTENDED,
     FULL_OF_OTHERS,
     QUIET,
-    SLOW_LINK,
     STARVED,
     sample_at,
 )
@@ -49,24 +46,15 @@ def change_histories(folder, change):
 
 @pytest.fixture
 def judge(tmp_path):
-    def judge(
-        machine, *events, thresholds=DRILL.thresholds, evidence_format=5, until_s=22, change=None
-    ):
+    def judge(machine, *events, thresholds=DRILL.thresholds, until_s=22):
         folder = write_unsealed(tmp_path / "drill")
-        if change:
-            change_histories(folder, change)
         add_events(folder, *events)
         with Recorder(folder / "history-machine.ndjson") as history:
             for second in range(22):
                 sample = machine if second <= until_s else QUIET
-                if evidence_format < 11 and sample.waits:
-                    sums = tuple(
-                        replace(e, in_path_ms=None, in_silence_ms=None) for e in sample.waits
-                    )
-                    sample = replace(sample, waits=sums)
                 history.write(sample_at(sample, 1000.0 * second))
                 history.write(GeneratorSample(1000.0 * second, 0, 0.1, 1))
-        return evaluate_folder(folder, thresholds, evidence_format)
+        return evaluate_folder(folder, thresholds)
 
     return judge
 
@@ -93,24 +81,20 @@ def judge(tmp_path):
         (STARVED, True, Ruling.FAIL),
     ],
 )
-@pytest.mark.parametrize("evidence_format", [6, 11])
 def test_miss_is_excused_only_by_enough_measured_delay(
-    judge, events, limits, machine, strict, ruling, evidence_format
+    judge, events, limits, machine, strict, ruling
 ):
     thresholds = replace(DRILL.thresholds, strict=strict, **limits)
-    assert (
-        judge(machine, *events, thresholds=thresholds, evidence_format=evidence_format).ruling
-        is ruling
-    )
+    assert judge(machine, *events, thresholds=thresholds).ruling is ruling
 
 
 def test_delay_before_an_outage_does_not_excuse_it(judge):
-    assert judge(STARVED, thresholds=TIGHT, evidence_format=6, until_s=7).ruling is Ruling.FAIL
+    assert judge(STARVED, thresholds=TIGHT, until_s=7).ruling is Ruling.FAIL
 
 
 def test_delay_does_not_excuse_a_step_that_found_something_wrong(judge):
     wrong = replace(LATE, timed_out=False)
-    assert judge(STARVED, LATE, wrong, evidence_format=6).ruling is Ruling.FAIL
+    assert judge(STARVED, LATE, wrong).ruling is Ruling.FAIL
 
 
 @pytest.mark.parametrize("has_ledgers", [True, False])
@@ -133,35 +117,16 @@ def test_missed_downtime_fails_on_a_quiet_machine(judge):
     assert (verdict.ruling, verdict.limited_by, verdict.reason) == (Ruling.FAIL, None, "")
 
 
-def test_missed_downtime_is_inconclusive_on_a_crowded_machine_and_says_why(judge):
-    verdict = judge(FULL_OF_OTHERS, thresholds=STRICT)
+def test_missed_downtime_is_inconclusive_on_a_starved_machine_and_says_why(judge):
+    verdict = judge(STARVED, thresholds=TIGHT)
     assert (verdict.ruling, verdict.limited_by) == (Ruling.INCONCLUSIVE, Limit.MACHINE)
-    assert "other programs" in verdict.reason
     assert "downtime" in verdict.reason
     assert not any(row.good is False for row in verdict.rows)
 
 
-@pytest.mark.parametrize(
-    ("machine", "ruling"), [(QUIET, Ruling.FAIL), (FULL_OF_OTHERS, Ruling.INCONCLUSIVE)]
-)
-def test_crowded_machine_excuses_a_high_steady_state_median(judge, machine, ruling):
-    thresholds = replace(DRILL.thresholds, steady_p50_ms=0.001)
-    assert judge(machine, thresholds=thresholds).ruling is ruling
-
-
-@pytest.mark.parametrize(("until_s", "ruling"), [(22, Ruling.INCONCLUSIVE), (7, Ruling.FAIL)])
-def test_crowding_excuses_a_failover_with_a_slow_commit_only_if_it_met_it(judge, until_s, ruling):
-    def commit_slowly(line):
-        is_first_commit = KILLED_MS < getattr(line, "heard_ms", 0) <= SETTLED_MS + 100
-        return replace(line, stages=SLOW_LINK) if is_first_commit else line
-
-    verdict = judge(FULL_OF_OTHERS, thresholds=STRICT, until_s=until_s, change=commit_slowly)
-    assert verdict.ruling is ruling
-
-
 @pytest.mark.soak(ci=True)
 def test_report_of_an_excused_drill_has_the_reason(judge, tmp_path):
-    verdict = judge(STARVED, thresholds=TIGHT, evidence_format=6)
+    verdict = judge(STARVED, thresholds=TIGHT)
     assert verdict.reason
     seal(tmp_path / "drill", replace(DRILL, thresholds=TIGHT))
     assert build(record.read(tmp_path / "drill")).reason == verdict.reason
@@ -171,25 +136,11 @@ def test_drill_that_meets_its_thresholds_passes_on_a_crowded_machine(judge):
     assert judge(FULL_OF_OTHERS).ruling is Ruling.PASS
 
 
-@pytest.mark.soak(ci=True)
-@pytest.mark.parametrize(
-    ("machine", "event", "ruling"),
-    [
-        (QUIET, LATE, Ruling.FAIL),
-        (FULL_OF_OTHERS, LATE, Ruling.INCONCLUSIVE),
-        (FULL_OF_OTHERS, replace(LATE, timed_out=False), Ruling.FAIL),
-    ],
-)
-def test_crowded_machine_excuses_only_a_step_that_timed_out(judge, machine, event, ruling):
-    assert judge(machine, event).ruling is ruling
-
-
-def test_crowding_before_the_last_steady_state_does_not_excuse_a_step(judge):
-    assert judge(FULL_OF_OTHERS, LATE, until_s=13).ruling is Ruling.FAIL
+def test_delay_before_the_last_steady_state_does_not_excuse_a_step(judge):
+    assert judge(STARVED, LATE, until_s=13).ruling is Ruling.FAIL
 
 
 def test_generator_that_was_late_before_the_first_steady_state_excuses_nothing(tmp_path):
-    """Fitting the load to the machine overloads the generator on purpose."""
     folder = write_unsealed(tmp_path / "drill")
 
     def start_late(line):
@@ -208,17 +159,14 @@ def test_good_overload_does_not_excuse_a_bad_one(judge):
     assert judge(QUIET, *events, thresholds=thresholds).ruling is Ruling.FAIL
 
 
-def test_crowded_machine_does_not_excuse_the_wrong_leader(judge):
-    verdict = judge(FULL_OF_OTHERS, thresholds=replace(STRICT, new_leader=False))
+def test_delay_does_not_excuse_the_wrong_leader(judge):
+    verdict = judge(STARVED, thresholds=replace(TIGHT, new_leader=False))
     assert verdict.ruling is Ruling.FAIL
     assert [row.what for row in verdict.rows if row.good is False] == ["leader and epoch"]
 
 
-def test_earlier_evidence_keeps_its_verdict(judge):
-    assert judge(FULL_OF_OTHERS, thresholds=STRICT, evidence_format=4).ruling is Ruling.FAIL
-
-
 def test_aborted_drill_marks_no_row_as_failed_and_says_why(judge):
-    verdict = judge(QUIET, Stopped("no such node", at_ms=15_000.0), thresholds=STRICT)
+    wrong_leader = replace(DRILL.thresholds, new_leader=False)
+    verdict = judge(QUIET, Stopped("no such node", at_ms=15_000.0), thresholds=wrong_leader)
     assert (verdict.ruling, verdict.reason) == (Ruling.INCONCLUSIVE, "no such node")
     assert not any(row.good is False for row in verdict.rows)

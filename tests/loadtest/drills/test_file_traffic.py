@@ -56,7 +56,7 @@ def test_drill_cannot_pass_if_the_traffic_file_was_not_sent(rate, fault_ms, resu
 
 def test_steady_state_is_not_reached_while_file_traffic_has_a_backlog():
     """A drill does not call the load steady while replayed traffic is behind schedule."""
-    control = LimitedCluster(2000, fitted=True).control
+    control = LimitedCluster(2000).control
     control.mark_added_load_lagging()
     with pytest.raises(WaitTimeout):
         control.await_steady(1)
@@ -69,7 +69,7 @@ def test_drill_kills_the_leader_during_a_replay(tmp_path, monkeypatch):
     (tmp_path / "in.csv").write_text("time,amount\n" + "".join(f"{n},5\n" for n in range(120)))
     traffic = FileTraffic(TimedFile.of_replay(tmp_path / "in.csv", speed=4), fault_at_s=3)
     steps = (Steady(0), Kill("leader"), Steady(0), Heal(), AwaitInSync())
-    drill = traffic.adapt(Drill("t", "t", steps, load=Load(terminals=20, min_rate=5), name="t"))
+    drill = traffic.adapt(Drill("t", "t", steps, load=Load(terminals=20), name="t"))
     options = RunOptions(1, tmp_path / "evidence", "test", traffic=traffic)
     done = run_drill(drill, topology(), tmp_path / "cluster", options, ProgressReporter(print))
     assert done.verdict.ruling is Ruling.PASS

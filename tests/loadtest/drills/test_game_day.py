@@ -259,7 +259,7 @@ def test_saved_game_day_loads_as_the_same_drill(name, tmp_path):
         drill = replace(game_day(find(name), seed), topology=name, on=Kind.NETNS, name=f"s{seed}")
         drill = replace(drill, about='"quoted" \\ and\nbroken', load=replace(drill.load, rate=20))
         save_drill(drill, tmp_path / f"s{seed}.toml")
-        assert load(tmp_path / f"s{seed}.toml") == drill
+        assert load(tmp_path / f"s{seed}.toml") == replace(drill, is_built_in=False)
 
 
 @pytest.mark.parametrize(("missing", "ruling"), [("", Ruling.INCONCLUSIVE), ("e2", Ruling.FAIL)])

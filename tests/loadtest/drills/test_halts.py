@@ -41,8 +41,8 @@ def fault(name, node="a3", from_ms=9_000, to_ms=13_500, number=1):
     return [Injected(number, name, (node,), at_ms=from_ms), Healed(number, node, at_ms=to_ms)]
 
 
-def judge(folder, **options):
-    return evaluate_folder(folder, DRILL.thresholds, **options)
+def judge(folder):
+    return evaluate_folder(folder, DRILL.thresholds)
 
 
 def forced(at_ms):
@@ -125,13 +125,6 @@ def test_verify_reproduces_a_failure_by_halt(folder):
     seal(folder)
     result = verify(folder)
     assert (result.sealed, result.now, result.differences) == (Ruling.FAIL, Ruling.FAIL, ())
-
-
-def test_earlier_evidence_is_judged_without_halts(folder):
-    log(folder, "halted", DAMAGED)
-    verdict = judge(folder, evidence_format=4)
-    assert verdict.ruling is Ruling.PASS
-    assert "unexplained halts" not in [row.what for row in verdict.rows]
 
 
 def test_halt_fails_a_drill_that_collected_no_ledgers(folder):

@@ -1,6 +1,7 @@
 """A drill's outages are explained by the faults that it injected, and told alike everywhere."""
 
 import json
+from dataclasses import replace
 
 import pytest
 from rich.console import Console
@@ -13,7 +14,6 @@ from loadtest.client.history import gathered
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.outages import account_for_drill, measure_outages
-from loadtest.drills.verdict.verify import verify
 from loadtest.evidence.events import Entry, Healed, Injected, RateChanged
 from loadtest.reports import page
 from loadtest.reports.build import build
@@ -99,10 +99,8 @@ def test_result_and_report_have_the_account_under_the_key_of_a_load_test(evidenc
     assert run["outage_account"] == report["outage_account"]
 
 
-def test_verdict_without_an_account_still_verifies_and_its_page_has_one(evidence, drill_evidence):
-    earlier = record.read(drill_evidence)
-    assert earlier.verdict.outage_account is None
-    assert not verify(drill_evidence).differences
+def test_page_has_an_account_even_if_the_verdict_of_an_earlier_release_has_none(evidence):
+    earlier = replace(evidence, verdict=replace(evidence.verdict, outage_account=None))
     assert build(earlier).outage_account == evidence.verdict.outage_account
 
 

@@ -77,7 +77,7 @@ def test_preloaded_database_matches_a_ledger_built_by_applying_the_same_log(data
 @pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("postgres-*.toml")))
 def test_all_checkers_pass_after_a_drill_with_a_database_fault(name, tmp_path):
     drill = msgspec.structs.replace(find(name), load=Load(rate=20))
-    options, root = RunOptions(1, tmp_path, "test", fitted=True), tmp_path / "cluster"
+    options, root = RunOptions(1, tmp_path, "test"), tmp_path / "cluster"
     result = run_drill(drill, find_topology(drill.topology), root, options, ProgressReporter(print))
     assert (result.verdict.course.broken, result.verdict.course.unplayed) == ("", "")
     assert [each.verdict for each in result.verdict.findings] == [Verdict.PASS] * 6

@@ -6,7 +6,8 @@ from msgspec.structs import replace
 from deploy.topology import FOLDER
 from deploy.topology import find as find_topology
 from loadtest.drills.definition import built_in_topologies
-from loadtest.drills.definition.drill import Thresholds, find
+from loadtest.drills.definition.drill import FOLDER as CATALOGUE
+from loadtest.drills.definition.drill import Drill, Thresholds, find
 from loadtest.drills.definition.scaling import scale_thresholds
 from node.settings import Timings
 
@@ -35,8 +36,16 @@ def test_latency_limit_grows_with_the_round_trip_but_not_with_timeouts():
 
 
 def test_limits_of_a_users_drill_are_kept_on_a_slow_topology():
-    drill = replace(find("leader-crash"), thresholds=Thresholds(longest_gap_ms=800))
+    drill = Drill("t", "t", (), thresholds=Thresholds(longest_gap_ms=800))
     assert scale_thresholds(drill, SLOW) == drill
+
+
+@pytest.mark.parametrize("claim", ["", "is_built_in = true\n"])
+def test_copy_of_a_built_in_drill_is_not_scaled(tmp_path, claim):
+    copy = tmp_path / "leader-crash.toml"
+    copy.write_text(claim + (CATALOGUE / copy.name).read_text())
+    assert scale_thresholds(find("leader-crash"), SLOW).thresholds.longest_gap_ms == 2400
+    assert scale_thresholds(find(str(copy)), SLOW).thresholds.longest_gap_ms == 800
 
 
 def applied(drill, source, topology=DEFAULT):
@@ -66,7 +75,7 @@ def test_users_topology_gets_the_scaled_limit_only_if_it_is_longer(rtt_ms, limit
 @pytest.mark.parametrize("source", ["renewed-3node", "own.toml"])
 @pytest.mark.parametrize("built_in_ms", [None, 800])
 def test_saved_drill_keeps_a_tight_limit_of_its_own(source, built_in_ms):
-    saved = Thresholds(longest_gap_ms=500, built_in_gap_ms=built_in_ms, scale=True)
+    saved = Thresholds(longest_gap_ms=500, built_in_gap_ms=built_in_ms)
     assert applied(replace(find("leader-crash"), thresholds=saved), source).longest_gap_ms == 500
 
 

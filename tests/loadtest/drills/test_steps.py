@@ -72,8 +72,14 @@ class StepHarness:
         if isinstance(problem := self.cluster.failures.get("check"), GeneratorFailed):
             raise problem
 
-    def fit(self) -> None:
-        """Accept the rate without measuring capacity."""
+    def reach_rate(self) -> None:
+        """Accept the rate at once."""
+
+    def mark_fault(self) -> None:
+        """Do nothing: this load has no outages."""
+
+    def outlast_outage(self) -> None:
+        """Return at once: this load has no outages."""
 
     def await_steady(self, within_s: float) -> None:
         self.cluster.record("steady")

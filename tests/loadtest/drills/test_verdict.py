@@ -23,6 +23,7 @@ from loadtest.client.history import (
 from loadtest.client.request import Request, Type
 from loadtest.drills.definition.drill import Thresholds
 from loadtest.drills.verdict.checks import Measurements
+from loadtest.drills.verdict.intentions import with_intentions
 from loadtest.drills.verdict.request_rows import describe_responses
 from loadtest.drills.verdict.result import (
     RunResult,
@@ -31,7 +32,7 @@ from loadtest.drills.verdict.result import (
     summarise_events,
 )
 from loadtest.evidence import bundle
-from loadtest.evidence.events import AnyEvent, CapacityMeasured, Healed, Injected, Steady
+from loadtest.evidence.events import AnyEvent, Healed, Injected, Steady
 from loadtest.evidence.metrics import Figures, measure
 from loadtest.evidence.ruling import Ruling, worst
 from tests.loadtest import sample_evidence
@@ -207,7 +208,11 @@ def test_drill_does_not_pass_unless_it_completed_and_all_checkers_passed(
     findings: tuple[Finding, ...], summary: dict[str, Any], expected: Ruling
 ) -> None:
     assert ruling(GENEROUS, findings=findings, **summary).ruling is expected
-    measured = Measurements(None, SUMMARY, PASSED)
+
+
+@pytest.mark.parametrize("findings", [(), PASSED])
+def test_drill_without_figures_does_not_pass(findings):
+    measured = Measurements(None, SUMMARY, findings)
     assert compute_verdict(GENEROUS, measured).ruling is Ruling.INCONCLUSIVE
 
 
@@ -256,15 +261,6 @@ def test_drill_summary_ends_the_fault_interval_at_the_last_steady_state(
     )
 
 
-@pytest.mark.parametrize(("rate", "ruling"), [(150.0, Ruling.PASS), (149.0, Ruling.FAIL)])
-def test_drill_fails_if_capacity_is_below_the_planned_peak(rate: float, ruling: Ruling) -> None:
-    summary = summarise_events([CapacityMeasured("a site is away", "", rate, 150.0)])
-    found = compute_verdict(Thresholds(), Measurements(figures(), summary, PASSED))
-    (row,) = [row for row in found.rows if row.what == "carries, a site is away"]
-    assert (row.limit, row.good) == (">= 150", ruling is Ruling.PASS)
-    assert found.ruling is ruling
-
-
 # --- no data, errors only, refusals ---------------------------------------------------------------
 
 
@@ -288,7 +284,10 @@ def test_drill_thresholds_fail_if_there_are_no_results_or_only_errors(result, th
 
 def test_drill_fails_if_every_payment_is_declined():
     declined = measure(history_of(result_at(0, 1_010, Result.DECLINED)))
-    assert bad_rows(ruling(Thresholds(), measured=declined)) == ["payment throughput"]
+    assert bad_rows(ruling(Thresholds(), measured=declined)) == [
+        "payment throughput",
+        "error_percent",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -308,10 +307,10 @@ def test_refusals_fail_a_drill_unless_it_expects_them(thresholds, code, passes):
         msgspec.structs.replace(result_at(number, 1_010 + number * 100, Result.REFUSED), code=code)
         for number in range(1, 10)
     ]
-    verdict = ruling(
-        thresholds, measured=measure(history_of(result_at(0, 1_010), *refused)), services=7
-    )
-    assert bad_rows(verdict) == ([] if passes else ["refused"])
+    history = with_intentions(history_of(result_at(0, 1_010), *refused), thresholds, (), ())
+    verdict = ruling(thresholds, measured=measure(history), services=7)
+    row = "error_percent" if thresholds.refused_percent is None else "refused"
+    assert bad_rows(verdict) == ([] if passes else [row])
 
 
 def test_new_leader_threshold_fails_if_the_new_epoch_has_no_leader():

@@ -8,7 +8,7 @@ import pytest
 
 from loadtest.client.history import gathered
 from loadtest.drills.definition.drill import Thresholds
-from loadtest.drills.verdict.evaluation import evaluate_evidence
+from loadtest.drills.verdict.evaluation import evaluate_run, prepare_run
 from loadtest.drills.verdict.summary import RunSummary
 from loadtest.evidence.charges import Charges, Kind, Listing
 from loadtest.evidence.events import SituationsPlanned
@@ -61,13 +61,14 @@ def provoke(tmp_path, in_process, monkeypatch):
         if bank.trait.startswith("lists its own ids"):
             rows = [(id_, amount) for id_, amount, _ in bank.rows]
         provoke.history = history
-        return evaluate_evidence(
+        run = prepare_run(
             Thresholds(unserved=10**9, refused_percent=100),
             RunSummary(),
             Evidence(history, (), (), charges=Charges(listing, rows)),
             logged=[SituationsPlanned(plan.system.situations)],
             target=RunTarget.of_system(file, listing),
         )
+        return evaluate_run(run)
 
     return provoke
 

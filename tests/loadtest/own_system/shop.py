@@ -112,9 +112,10 @@ class Shop:
         path.write_text(f"{SOURCE}\n{added}\n", encoding="utf-8")
         return path
 
-    def write_drill(self, hold_s=1):
+    def write_drill(self, hold_s=1, limit="resumed_ms = 30000"):
+        """Only the repair ends the usual fault, so it would miss any downtime limit."""
         path = self.folder / "down.toml"
-        path.write_text(DRILL % hold_s)
+        path.write_text((DRILL % hold_s).replace("max_downtime_ms = 30000", limit))
         return path
 
     def command(self, *arguments):

@@ -7,7 +7,7 @@ from kessai_client.records import Exchange
 from loadtest.client.history import Header, Intent, Mark, Result, ResultRecord, gathered
 from loadtest.client.request import Request, Type
 from loadtest.drills.definition.drill import Thresholds
-from loadtest.drills.verdict.evaluation import evaluate_evidence
+from loadtest.drills.verdict.evaluation import evaluate_run, prepare_run
 from loadtest.drills.verdict.summary import summarise_events
 from loadtest.evidence import events
 from loadtest.evidence.charges import Charges, Listing, SystemFile, payment_id
@@ -114,7 +114,7 @@ class Simulated:
             record(ask, sale, result, at_s, failures)
         return min(at_s, sent_s + 10)
 
-    def verdict(self, limit_s, evidence_format=8, listing=None, logged=None, **thresholds):
+    def verdict(self, limit_s, listing=None, logged=None, **thresholds):
         history, repair_ms = self.history(), 1000 * (FAULT_S + self.hold_s)
         logged = logged or [
             events.Steady(self.rate, at_ms=2000),
@@ -125,11 +125,11 @@ class Simulated:
         approved = [e for e, last in history.customer_calls() if last.result is Result.OK]
         listing = listing or Listing()
         bookings = [(payment_id(intent.key), intent.request.amount_minor) for intent in approved]
-        return evaluate_evidence(
+        run = prepare_run(
             Thresholds(longest_gap_ms=1000 * limit_s, **thresholds),
             summarise_events(logged),
             Evidence(history, (), (), charges=Charges(listing, bookings)),
-            evidence_format,
             logged,
             target=RunTarget.of_system(system_file(self.on_unknown), listing),
         )
+        return evaluate_run(run)

@@ -98,7 +98,5 @@ def test_command_for_a_later_look_finds_a_system_file_in_a_subfolder(tmp_path, m
     monkeypatch.chdir(tmp_path)
     file = simulated.system_file(path=str(tmp_path / "tests/shop.py"))
     monkeypatch.setattr(simulated, "system_file", lambda on_unknown: file)
-    verdict = simulated.Simulated(rate=5).verdict(
-        5, evidence_format=10, listing=Listing(bookings=1)
-    )
+    verdict = simulated.Simulated(rate=5).verdict(5, listing=Listing(bookings=1))
     assert any("--system tests/shop.py`" in claim.text for claim in verdict.claims)

@@ -40,7 +40,8 @@ def test_drill_counts_duplicates_as_the_system_does_and_seals_no_secret(shop):
 def test_drill_of_the_guide_has_a_verdict_for_a_system_that_takes_250_ms(shop):
     shop.shorten_quiet_period()
     shop.write(
-        "usual = pay\ndef pay(self, payment): return time.sleep(0.25) or self.usual(payment)"
+        "usual = pay\ndef pay(self, payment): return time.sleep(0.25) or self.usual(payment)\n"
+        "faults = {'down': Commands('touch down off; sleep 1; rm down', 'rm off', 'test ! -e off')}"
     )
     shop.drill.write_text(
         'title = "The server is down"\nmethod = [{ do = "command", target = "down" }]\nhold_s = 1\n'
@@ -75,7 +76,7 @@ def test_dead_shard_fails_a_drill_and_the_report_counts_its_customers(shop):
         "    book(payment.id, payment.amount)\n"
         "    return Outcome.APPROVED"
     )
-    shop.drill.write_text(shop.write_drill(hold_s=6).read_text().replace("30000", "3000"))
+    shop.write_drill(limit="max_downtime_ms = 3000")
     done = shop.run(*shop.drill_arguments, "--json", "--strict")
     (result,) = json.loads(done.stdout)["runs"]
     turned_away = sum(id_.startswith("ZZZZZ") for id_ in shop.bookings())

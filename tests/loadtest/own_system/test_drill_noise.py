@@ -53,7 +53,7 @@ TWENTY_SLOTS = """
 
 
 def test_pool_gives_back_the_connections_that_a_backlog_needed(shop):
-    done = run_drill(shop, TWENTY_SLOTS, 4, "rate = 10", "max_downtime_ms = 15000")
+    done = run_drill(shop, TWENTY_SLOTS, 4, "rate = 10", "resumed_ms = 15000")
     assert done.returncode == 0
 
 
@@ -67,7 +67,7 @@ ONE_SLOW_CHECK = """
 
 
 def test_one_slow_check_confirms_no_fault_on_a_slow_system(shop):
-    thresholds = "max_downtime_ms = 10000, failover = true"
+    thresholds = "max_downtime_ms = 10000"
     done = run_drill(shop, ONE_SLOW_CHECK, 12, "rate = 2", thresholds)
     assert done.returncode == 2
 
@@ -134,7 +134,7 @@ BLIPS = """
 
 
 def test_blip_of_healthy_confirms_no_fault(shop):
-    load, thresholds = "rate = 20, constant = true", "max_downtime_ms = 5000, failover = true"
+    load, thresholds = "rate = 20, constant = true", "max_downtime_ms = 5000"
     assert run_drill(shop, BLIPS, 8, load, thresholds).returncode == 2
 
 

@@ -121,6 +121,7 @@ def test_conflict_with_a_time_limit_is_refused_before_the_confirmation(shop):
 
 @pytest.mark.parametrize(("seconds", "warns"), [(5, True), (1000, False)])
 def test_abort_within_the_downtime_limit_only_warns(shop, seconds, warns):
+    shop.write_drill(limit="max_downtime_ms = 30000")
     arguments = [str(shop.drill), "--system", str(shop.path), f"--abort-after={seconds}"]
     result = CliRunner().invoke(run, [*arguments, "--dry-run"])
     assert (result.exit_code, "INCONCLUSIVE" in result.output) == (0, warns)
@@ -129,7 +130,7 @@ def test_abort_within_the_downtime_limit_only_warns(shop, seconds, warns):
 @pytest.mark.soak
 def test_drill_that_is_cut_short_within_its_downtime_limit_is_inconclusive(shop):
     shop.shorten_quiet_period()
-    shop.write_drill(hold_s=60)
+    shop.write_drill(limit="max_downtime_ms = 30000")
     done = shop.run(*shop.drill_arguments, "--abort-after=2")
     assert done.returncode == 2, done.stdout
     assert "(--abort-after), which ended the drill" in " ".join(done.stdout.split())

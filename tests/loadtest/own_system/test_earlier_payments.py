@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from loadtest.client.history import Header, Mark, Result, gathered
 from loadtest.client.request import Type
 from loadtest.drills.definition.drill import Thresholds
-from loadtest.drills.verdict.evaluation import evaluate_evidence
+from loadtest.drills.verdict.evaluation import evaluate_run, prepare_run
 from loadtest.drills.verdict.summary import summarise_events
 from loadtest.evidence import events
 from loadtest.evidence.charges import Charges, Kind, Listing, payment_id
@@ -62,21 +62,21 @@ def has_failed(declined, *arguments):
     return any(result.has_failed for result in results)
 
 
-def judge(history, evidence_format=10, methods=("refund",)):
+def judge(history, methods=("refund",)):
     signs = {Type.SALE: 1, Type.REFUND: -1, Type.CAPTURE: 1}
     bookings = [
         (payment_id(intent.key), sign * intent.request.amount_minor)
         for intent, last in history.customer_calls()
         if last.result is Result.OK and (sign := signs.get(intent.request.type))
     ]
-    return evaluate_evidence(
+    run = prepare_run(
         Thresholds(),
         summarise_events(LOG),
         Evidence(history, (), (), charges=Charges(Listing(), bookings)),
-        evidence_format,
         LOG,
         target=RunTarget.of_system(system_file(methods=methods), Listing()),
     )
+    return evaluate_run(run)
 
 
 def claims_of(verdict):
@@ -95,11 +95,6 @@ def test_approved_refunds_of_earlier_payments_are_listed_as_checked():
     verdict = judge(history_of(set()))
     assert verdict.ruling is Ruling.PASS
     assert [(each.is_checked, each.count) for each in claims_of(verdict)] == [(True, 20)]
-
-
-def test_evidence_of_an_earlier_format_keeps_its_verdict():
-    verdict = judge(history_of({500}), evidence_format=9)
-    assert (verdict.ruling, claims_of(verdict)) == (Ruling.PASS, [])
 
 
 @pytest.mark.parametrize(
@@ -231,13 +226,12 @@ def test_rare_refunds_are_enough_for_the_drill_and_the_board(shop, is_broken):
 
 def test_declined_sample_fails_the_drill_but_is_no_outage():
     history = history_of(EARLIER.keys() | NEW.keys())
-    verdict = judge(history, evidence_format=11)
+    verdict = judge(history)
     assert verdict.operations[0].earlier_payments[0].has_failed
     assert (verdict.impact.turned_away, verdict.impact.outage_ms) == (30, 0)
-    assert judge(history, evidence_format=10).impact.outage_ms > 1_000
 
 
 def test_declined_sales_and_refunds_beyond_the_sample_remain_an_outage():
-    assert judge(history_of(set(range(410, 610))), evidence_format=11).impact.outage_ms > 1_900
+    assert judge(history_of(set(range(410, 610)))).impact.outage_ms > 1_900
     many = {number: number - 101 for number in range(600, 890, 4)}
-    assert judge(history_of(many.keys(), many), evidence_format=11).impact.outage_ms > 2_000
+    assert judge(history_of(many.keys(), many)).impact.outage_ms > 2_000

@@ -326,8 +326,8 @@ def test_faults_may_follow_each_other(tmp_path):
         (f"method = [{FAULT}]\nwhole = false", "whole needs"),
         (f'method = [{FAULT}]\nload.mix = "mix.toml"', "mix.toml"),
         (f"method = [{FAULT}]\nload.hedge = false", "load.hedge needs"),
-        (f"method = [{FAULT}]\nthresholds.failover = true", "needs a fault with a repair"),
-        (f"method = [{FAULT}]\nthresholds = {{ failover = true, rto_s = 4 }}", "raise hold_s"),
+        (f"method = [{FAULT}]\nthresholds.failover = true", "failover"),
+        (f"method = [{FAULT}]\nthresholds.min_rate = 10", "min_rate is for a ramp"),
         (f"method = [{FAULT}]\nhold_s = 100\nlongest_s = 100", "raise longest_s"),
         (f"method = [{FAULT}]\nthresholds.new_leader = true", "thresholds.new_leader needs"),
         (f"method = [{FAULT}]\nthresholds.max_downtime = 1", "did you mean"),
@@ -342,10 +342,10 @@ def test_what_cannot_run_on_the_system_is_refused_by_name(tmp_path, text, words)
 
 @pytest.mark.parametrize(
     ("hold_s", "limit_s", "limits", "longest_s"),
-    [(20, 15, (30, 120), 300), (50, 45, (55, 120), 300), (400, 300, (310, 470), 647)],
+    [(20, 15, (30, 120), 300), (50, 45, (55, 165), 342), (400, 300, (310, 770), 947)],
 )
 def test_time_limits_follow_from_the_drill(tmp_path, hold_s, limit_s, limits, longest_s):
-    thresholds = f"thresholds = {{ failover = true, rto_s = {limit_s} }}"
+    thresholds = f"thresholds = {{ rto_s = {limit_s} }}"
     drill = load(tmp_path, f"method = [{FAULT}]\nhold_s = {hold_s}\n{thresholds}")
     assert fit_limits(drill, 60, abort_after_s=None, repair_after_s=None) == SafetyLimits(*limits)
     assert drill.longest_s == longest_s
@@ -357,14 +357,6 @@ def test_given_time_limit_stands_unless_it_would_end_the_drill_early(tmp_path):
     assert fit_limits(drill, 60, abort_after_s=30, repair_after_s=None).abort_after_s == 30
     with pytest.raises(InputError, match="--repair-after 50"):
         fit_limits(drill, 60, abort_after_s=None, repair_after_s=50)
-
-
-def test_failover_threshold_is_refused_on_a_cluster(tmp_path):
-    path = tmp_path / "drill.toml"
-    kill = '{ do = "kill", target = "leader" }'
-    path.write_text(f'title = "t"\nmethod = [{kill}]\nthresholds.failover = true')
-    with pytest.raises(DrillError, match="new_leader"):
-        find(str(path))
 
 
 def test_command_fault_is_refused_on_a_cluster(shop):

@@ -1,7 +1,6 @@
 """Each harm has its own name, rows and story, and each error its count."""
 
 import csv
-from dataclasses import replace
 
 import pytest
 
@@ -153,4 +152,3 @@ def test_sale_that_was_never_sent_is_an_affected_customer():
     conditions = Conditions(system=system_file())
     impact = measure_impact(history, conditions)
     assert (impact.customers, impact.affected) == (40, 30)
-    assert measure_impact(history, replace(conditions, counts_unsent=False)).affected == 0

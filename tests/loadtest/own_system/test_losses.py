@@ -141,7 +141,7 @@ def test_outage_of_an_operation_must_end_before_the_next_one(until_s, is_over):
             events.Operated(number, name, True, at_ms=at_ms + 500),
             events.Observed(events.OPERATION, name, None, at_ms=at_ms + 900),
         ]
-    verdict = replace(system, on_unknown="reverse").verdict(60, logged=logged, refused_percent=50)
+    verdict = replace(system, on_unknown="reverse").verdict(60, logged=logged, failed=10_000)
     there, back = verdict.operations
     assert (there.is_outage_over, verdict.ruling) == (is_over, "pass" if is_over else "fail")
     assert there.downtime_ms == pytest.approx(1000 * min(until_s, 19.5), abs=1000)

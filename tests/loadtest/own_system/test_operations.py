@@ -174,7 +174,7 @@ def test_operation_that_is_not_done_says_why(operate, commands, kind, words, sta
         ("move, move, crash", "", ""),
         ("crash, heal, move", "", ""),
         ("crash, move", "", "crash is still active"),
-        ("move", "thresholds = { max_downtime_ms = 9, failover = true }", "a fault with a repair"),
+        ("move", "thresholds = { max_downtime_ms = 9 }", ""),
     ],
 )
 def test_operations_mix_with_one_fault_at_a_time(shop, steps, more, words):

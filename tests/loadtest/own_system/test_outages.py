@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from loadtest.client.history import gathered
+from loadtest.drills.verdict.request_checks import check_outage
 from loadtest.evidence.bursts import find_bursts
 from loadtest.evidence.customers import Conditions, measure_impact
 from loadtest.evidence.ruling import Ruling
@@ -15,7 +16,6 @@ from loadtest.reports.junit import junit_xml
 from loadtest.reports.verdict_text import describe_verdict
 from loadtest.verdicts.checks import Status
 from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.requests import check_outage
 from tests.loadtest.own_system.simulated import Simulated, system_file
 
 POLICIES = ["retry", "reverse"]
@@ -28,6 +28,10 @@ def between(attempt, *periods):
 
 def dead_shard(shards, until_s=20):
     return lambda attempt: between(attempt, (0, until_s)) and attempt.shard < 1 / shards
+
+
+ANY_TIMEOUTS = {"failed": 10**6}
+"""Each sale that is reversed in an outage has timed out, which the default limit does not allow."""
 
 
 def missed(verdict):
@@ -59,8 +63,9 @@ PARTIAL = {
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("case", PARTIAL)
 def test_partial_outage_past_the_limit_fails(case, policy, seed):
-    verdict = Simulated(on_unknown=policy, seed=seed, **PARTIAL[case]).verdict(limit_s=10)
-    assert (verdict.ruling, missed(verdict)) == (Ruling.FAIL, {Metric.OUTAGE})
+    verdict = Simulated(on_unknown=policy, seed=seed, **PARTIAL[case]).verdict(10, **ANY_TIMEOUTS)
+    assert verdict.ruling is Ruling.FAIL
+    assert missed(verdict) - {Metric.NEEDED_REPAIR} == {Metric.OUTAGE}
 
 
 def with_strays(fails):
@@ -85,7 +90,7 @@ HARMLESS = {
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("case", HARMLESS)
 def test_outage_within_the_limit_passes(case, policy, seed):
-    verdict = Simulated(on_unknown=policy, seed=seed, **HARMLESS[case]).verdict(10, failover=True)
+    verdict = Simulated(on_unknown=policy, seed=seed, **HARMLESS[case]).verdict(10, **ANY_TIMEOUTS)
     assert verdict.ruling is Ruling.PASS, verdict.rows
     assert verdict.impact.affected > 0
 
@@ -101,12 +106,14 @@ HEALTHY = {
 @pytest.mark.parametrize("policy", [*POLICIES, "give up"])
 @pytest.mark.parametrize("case", HEALTHY)
 def test_healthy_system_has_no_outage(case, policy, seed):
-    verdict = Simulated(on_unknown=policy, seed=seed, **HEALTHY[case]).verdict(1.5, failover=True)
+    verdict = Simulated(on_unknown=policy, seed=seed, **HEALTHY[case]).verdict(1.5)
     assert verdict.ruling is Ruling.PASS, verdict.rows
 
 
-def test_hundreds_of_reversals_in_a_total_outage_are_counted_and_pass():
-    verdict = Simulated(lambda a: between(a, (0, 9)), "reverse").verdict(10)
+def test_hundreds_of_reversals_in_a_total_outage_are_counted_and_pass_only_if_allowed():
+    reversing = Simulated(lambda a: between(a, (0, 9)), "reverse")
+    assert missed(reversing.verdict(10)) == {Metric.ERROR_PERCENT}
+    verdict = reversing.verdict(10, **ANY_TIMEOUTS)
     impact = verdict.impact
     assert verdict.ruling is Ruling.PASS
     assert impact.affected == impact.turned_away == impact.reversed > 400
@@ -129,11 +136,13 @@ def test_one_long_wait_is_an_outage():
 
 def test_backlog_behind_replies_that_the_fault_slowed_is_an_outage():
     slow = Simulated(reply_s=lambda a: 1.9 if between(a, (0, 20)) else 0.005, terminals=40)
-    assert missed(slow.verdict(10)) == {Metric.OUTAGE}
+    assert missed(slow.verdict(10)) == {Metric.OUTAGE, Metric.NEEDED_REPAIR}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize(("extra", "metrics"), [(0.0, set()), (0.3, {Metric.OUTAGE})])
+@pytest.mark.parametrize(
+    ("extra", "metrics"), [(0.0, set()), (0.3, {Metric.OUTAGE, Metric.NEEDED_REPAIR})]
+)
 def test_declines_that_the_drill_accepts_are_an_outage_only_if_the_fault_adds_to_them(
     extra, metrics, seed
 ):
@@ -146,27 +155,22 @@ def test_declines_that_the_drill_accepts_are_an_outage_only_if_the_fault_adds_to
 
 def test_partial_outage_that_outlasts_the_run_misses_every_limit():
     stuck = Simulated(lambda a: a.at_s > 0 and a.shard < 0.1 and a.luck < 0.9, "reverse")
-    verdict = stuck.verdict(3600)
-    assert (missed(verdict), verdict.impact.outage_ongoing) == ({Metric.OUTAGE}, True)
+    verdict = stuck.verdict(3600, **ANY_TIMEOUTS)
+    assert missed(verdict) == {Metric.OUTAGE, Metric.NEEDED_REPAIR}
+    assert verdict.impact.outage_ongoing
 
 
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("shards", [1, 8])
-def test_outage_that_only_the_repair_ends_fails_only_if_a_failover_is_required(policy, shards):
+def test_outage_that_only_the_repair_ends_misses_the_downtime_limit(policy, shards):
     late = Simulated(lambda a: between(a, (14, 20)) and a.shard < 1 / shards, policy)
-    assert missed(late.verdict(10, failover=True)) == {Metric.NEEDED_REPAIR}
-    verdict = late.verdict(10)
-    assert verdict.ruling is Ruling.PASS
-    assert "ended only with the repair" in describe_verdict(verdict).en
-
-
-def test_evidence_of_format_7_keeps_its_verdict():
-    verdict = Simulated(dead_shard(2), "reverse").verdict(10, evidence_format=7)
-    assert (verdict.ruling, verdict.impact) == (Ruling.PASS, None)
+    verdict = late.verdict(10, **ANY_TIMEOUTS)
+    assert (verdict.ruling, missed(verdict)) == (Ruling.FAIL, {Metric.NEEDED_REPAIR})
+    assert "repair" in describe_verdict(verdict).en
 
 
 def test_conclusion_json_and_junit_give_the_affected_customers():
-    verdict = Simulated(dead_shard(2), "reverse").verdict(10)
+    verdict = Simulated(dead_shard(2), "reverse").verdict(10, **ANY_TIMEOUTS)
     count = f"{verdict.impact.affected:,} of {verdict.impact.customers:,}"
     assert f"{count} customers could not pay for " in describe_verdict(verdict).en
     run = json.loads(msgspec.json.encode(verdict)) | {"broken": "", "unplayed": "", "evidence": ""}
@@ -208,7 +212,7 @@ def test_outage_check_is_missed_without_data_and_with_errors_only(policy):
     conditions = Conditions(system=system_file(policy))
     errors = Simulated(lambda a: True, policy, hold_s=0, rate=5).history()
     for history in (gathered([]), errors):
-        (check,) = check_outage(measure_impact(history, conditions), 1e9)
+        check = check_outage(measure_impact(history, conditions), 1e9)
         assert check.status is Status.MISSED
 
 
@@ -234,9 +238,8 @@ def test_terminal_that_stays_stuck_after_a_failover_has_one_outage(seed):
     def fails(attempt):
         return between(attempt, (0, 8)) or (between(attempt, (0, 17)) and attempt.terminal == 0)
 
-    assert missed(Simulated(fails, "reverse", terminals=50, seed=seed).verdict(10)) == {
-        Metric.OUTAGE
-    }
+    stuck = Simulated(fails, "reverse", terminals=50, seed=seed)
+    assert missed(stuck.verdict(10, **ANY_TIMEOUTS)) == {Metric.OUTAGE}
 
 
 @pytest.mark.soak(ci=True)
@@ -252,7 +255,7 @@ def test_terminal_that_stays_stuck_after_a_failover_has_one_outage(seed):
 def test_few_customers_who_are_turned_away_until_the_repair_nearly_always_fail_a_failover(case):
     """By chance, the last of them can come long before the repair."""
     runs = (Simulated(on_unknown="reverse", seed=seed, **case) for seed in range(10))
-    assert sum(run.verdict(15, failover=True).ruling is Ruling.FAIL for run in runs) >= 9
+    assert sum(run.verdict(15, **ANY_TIMEOUTS).ruling is Ruling.FAIL for run in runs) >= 9
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -265,7 +268,7 @@ def test_few_customers_who_are_turned_away_until_the_repair_nearly_always_fail_a
     ids=["a few slow replies", "a delay within the timeout"],
 )
 def test_queue_at_a_terminal_behind_replies_in_time_is_no_outage(case, seed):
-    assert Simulated(seed=seed, **case).verdict(2, failover=True).ruling is Ruling.PASS
+    assert Simulated(seed=seed, **case).verdict(2).ruling is Ruling.PASS
 
 
 def test_accepted_declines_are_no_outage_if_none_came_before_the_fault():

@@ -11,12 +11,13 @@ import pytest
 from deploy.bilingual import same
 from deploy.incident.model import Collected
 from deploy.topology import find
+from loadtest.drills.definition.thresholds import Thresholds
 from loadtest.drills.incident_entries import read_drills
 from loadtest.drills.verdict import record
 from loadtest.drills.verdict.evaluation import evaluate_folder
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
-from loadtest.evidence.charges import CHARGES, LISTING
+from loadtest.evidence.charges import CHARGES
 from loadtest.evidence.downtime import DowntimeEnd
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports import page
@@ -80,10 +81,10 @@ def test_conclusion_says_if_the_new_system_needed_the_repair(old, new, ending):
 
 def test_verdict_says_that_a_frozen_server_needed_the_repair(runs):
     folder = runs / "own-pass"
-    verdict = evaluate_folder(folder, record.read_drill(folder).thresholds, 7)
-    assert "only with the repair" in describe_verdict(verdict).en
-    verdict = replace(verdict, course=replace(verdict.course, needed_repair=False))
-    assert "only after the repair" not in describe_verdict(verdict).en
+    verdict = evaluate_folder(folder, record.read_drill(folder).thresholds)
+    assert (verdict.ruling, verdict.course.needed_repair) == ("fail", True)
+    assert "only after the repair" in describe_verdict(verdict).en
+    assert evaluate_folder(folder, Thresholds(resumed_ms=7000)).ruling == "pass"
 
 
 def test_both_timelines_have_the_same_scales(old, new):
@@ -139,16 +140,9 @@ def test_page_shows_nothing_that_only_a_cluster_has(new):
     ] == []
 
 
-@pytest.mark.parametrize(
-    ("file", "edit"),
-    [
-        (CHARGES, lambda text: text.partition("\n")[2]),
-        (LISTING, lambda text: text.replace('"after_s": ', '"after_s": 9')),
-    ],
-)
-def test_edited_charges_are_found_after_resealing(tmp_path, file, edit):
+def test_edited_charges_are_found_after_resealing(tmp_path):
     folder = unpack("7", tmp_path) / "own-pass"
-    (folder / file).write_text(edit((folder / file).read_text()))
+    (folder / CHARGES).write_text((folder / CHARGES).read_text().partition("\n")[2])
     bundle.seal(folder, bundle.read_manifest(folder))
     assert not verify(folder).holds
 

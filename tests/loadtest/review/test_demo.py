@@ -119,7 +119,7 @@ def test_two_clusters_get_the_same_load_and_lose_their_site_in_mid_cycle(runs):
     kessai("demo", "--compare", "--rate", 35, "--seed", 4)
     old, new = runs.drills
     assert (old.steps, old.load) == (new.steps, new.load)
-    assert old.load.rate == old.load.min_rate == 35
+    assert old.load.rate == 35
     assert old.steps[old.steps.index(SITE.faults[0]) - 1] == AwaitMidCycle()
 
 

@@ -49,6 +49,7 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[RunResult, EventLog
     Raises `Violation` if an invariant is violated.
     """
     topology = drill.changed(find(drill.topology))
+    thresholds = scale_thresholds(drill, topology).thresholds
     with SimulatedCluster(topology, seed, terminals=_TERMINALS, rate=_RATE) as cluster:
         for terminal in cluster.world.terminals:
             terminal.policy = terminal.policy.with_hedging(drill.load.hedge is not False)
@@ -60,7 +61,7 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[RunResult, EventLog
             _TERMINALS,
             BUSINESS_DATE,
             log,
-            fitted=True,
+            downtime_limit_ms=thresholds.longest_gap_ms,
             counts_refusals=lambda: has_limited_site(cluster.topology),
         )
         generator = load.generator = SimLoadGenerator(cluster, load)
@@ -74,7 +75,6 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[RunResult, EventLog
         offered = [len(each.offered) for each in log.events if isinstance(each, ServicesProbed)]
         summary = replace(summary, services=min(offered, default=None))
         evidence = final_checks.collect_evidence(cluster.world)
-        thresholds = scale_thresholds(drill, topology).thresholds
         node_logs = [
             msgspec.structs.replace(entry, at_ms=entry.at_ms - UNIX_AT_ZERO_MS)
             for name in cluster.world.nodes
