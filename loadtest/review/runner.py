@@ -193,7 +193,8 @@ def _complete_run(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> 
     return replace(
         run,
         observations=observations,
-        actual_rate=course.fit.played if course.fit else 0.0,
+        # Not the rate in `fit`, which for a capacity test is the one between its peaks.
+        actual_rate=run.planned_rate if course.fit else 0.0,
         problem="; ".join(filter(None, reasons)),
     )
 

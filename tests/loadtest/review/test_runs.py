@@ -20,6 +20,7 @@ from loadtest.evidence.events import (
     CheckFailed,
     EventLog,
     Injected,
+    LoadFitted,
     Noted,
     Observed,
     OperatorCommand,
@@ -204,6 +205,16 @@ def test_timeout_that_a_busy_machine_explains_is_no_result(evidence, tmp_path):
     runner.run_missing(store, lambda _: excused, "a laptop", print)
     assert summarise(plan, store.runs).ruling is Ruling.INCONCLUSIVE
     assert "crowded" in store.runs[0].problem
+
+
+@pytest.mark.parametrize("is_reached", [True, False])
+def test_capacity_tests_light_load_is_no_reduction_of_the_rate(evidence, tmp_path, is_reached):
+    plan = plan_of("renewed-3node", attribution=False, chosen_scenarios=("capacity",), rate=300)
+    fit = LoadFitted(50, 50, 50) if is_reached else None
+    verdict = replace(evidence.verdict, course=replace(evidence.verdict.course, fit=fit))
+    store = stored(tmp_path, plan, [])
+    runner.run_missing(store, lambda _: replace(evidence, verdict=verdict), "a laptop", print)
+    assert {run.actual_rate for run in store.runs} == {300 if is_reached else 0}
 
 
 def test_review_records_other_work_during_a_run(evidence, store):
