@@ -49,7 +49,8 @@ class AttachedDrillRunner(KessaiDrillRunner):
         self._tag = new_tag()
         self._owner = f"{drill.name} by {operator} (pid {os.getpid()})"
         self._lock = DrillLock(cluster.topology)
-        self._guard = AbortGuard(cluster, self._log, limits, self._lock.is_lost)
+        allowed_s = (drill.thresholds.longest_gap_ms or 0.0) / 1000
+        self._guard = AbortGuard(cluster, self._log, limits, self._lock.is_lost, allowed_s)
         self._log_offsets: dict[str, int] = {}
         self._unrepaired = False
 

@@ -33,6 +33,10 @@ _FLOWING_SHARE: Final = 0.25
 _PAST_LIMIT_MS: Final = 1000.0
 """Progress comes in whole seconds, so an outage may have begun this much later than it seems."""
 
+_TO_SHOW_MS: Final = 4000.0
+"""An outage of some customers shows only after several failed sales, and may pause by chance. The
+smallest one that a drill claims to see fails about a dozen in this time."""
+
 _CAUGHT_UP_MS: Final = 2000.0
 _POLL_INTERVAL_S: Final = 0.05
 _TO_BEGIN_S: Final = 20.0
@@ -200,10 +204,18 @@ class LoadControl:
         """
         if self._downtime_limit_ms is None or not self._has_active_fault():
             return
-        while (since_ms := self._find_outage_ms()) is not None:
-            if self._clock.now_ms() > since_ms + self._downtime_limit_ms + _PAST_LIMIT_MS:
+        calm_ms = _TO_SHOW_MS if self.find_partial_outage_ms else 0.0
+        troubled_ms = self._fault_ms
+        while True:
+            since_ms, now_ms = self._find_outage_ms(), self._clock.now_ms()
+            if since_ms is None:
+                if now_ms >= troubled_ms + calm_ms:
+                    return
+            elif now_ms > since_ms + self._downtime_limit_ms + _PAST_LIMIT_MS:
                 self._log.note("payments have not resumed within the downtime limit")
                 return
+            else:
+                troubled_ms = now_ms
             self.next_second()
 
     def _has_active_fault(self) -> bool:

@@ -17,6 +17,7 @@ class Services(Step, frozen=True, tag="services"):
     """Send one payment for each of the seven services, and require all to be approved.
 
     With `required` false, the number approved is only checked against `thresholds.services`.
+    With a downtime limit, first wait as `heal` does.
     """
 
     within_s: float = 10.0
@@ -24,6 +25,7 @@ class Services(Step, frozen=True, tag="services"):
 
     def __call__(self, context: StepContext) -> None:
         """Send a test payment per service, and fail on a refusal if `required` is set."""
+        context.load.outlast_outage()
         survey = context.survey(self.within_s)
         context.log.add(survey)
         if survey.refused and self.required:

@@ -7,16 +7,18 @@ import logging
 import os
 import tempfile
 import traceback
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.loadtest.own_system.shop import Shop
 from tests.loadtest.own_system.truth import one_process
-from tests.loadtest.own_system.truth.cases import draw_case
+from tests.loadtest.own_system.truth.cases import WITH_COMMANDS, draw_case
 from tests.loadtest.own_system.truth.commands import run_case
 from tests.loadtest.own_system.truth.model import Model
-from tests.loadtest.own_system.truth.properties import Judge
+from tests.loadtest.own_system.truth.properties import Judge, rule_without_error_limit
+from tests.loadtest.own_system.truth.scripts import SCRIPTS
 from tests.loadtest.own_system.truth.shortcuts import SHORTCUTS
 
 
@@ -29,9 +31,20 @@ def judge_case(case, folder, restore):
     try:
         result = run_case(case, shop, shop.run)
         ruling, violations = result["ruling"], list(judge.list_violations(result))
+        if case.run in WITH_COMMANDS and not case.script:
+            ruling = rule_without_error_limit(result)
+        checks = result.get("measured_checks", ())
+        missed = [check["metric"] for check in checks if check["status"] == "missed"]
     except Exception:
-        ruling, violations = "error", [traceback.format_exc()]
-    return {"seed": case.seed, "sound": judge.is_sound, "ruling": ruling, "violations": violations}
+        ruling, violations, missed = "error", [traceback.format_exc()], []
+    return {
+        "seed": case.seed,
+        "sound": judge.is_sound,
+        "ruling": ruling,
+        "violations": violations,
+        "missed": missed,
+        "held_s": model.held_s,
+    }
 
 
 def run_in_child(case, keep, restore=None):
@@ -51,6 +64,7 @@ def main():
     parser.add_argument("end", type=int, nargs="?")
     parser.add_argument("--keep", help="a folder for each seed's files, output and evidence")
     parser.add_argument("--shortcut", choices=SHORTCUTS, help="run its case without and with it")
+    parser.add_argument("--scripts", action="store_true", help="run the cases with written steps")
     options = parser.parse_args()
     logging.getLogger("asyncio").disabled = True  # a job's process would end with its tasks
     for name in ("drill.commands", "load", "report", "later_listing"):  # once for all children
@@ -60,6 +74,9 @@ def main():
             create_case, restore = SHORTCUTS[options.shortcut]
             run_in_child(create_case(seed), None)
             run_in_child(create_case(seed), options.keep, restore)
+        elif options.scripts:
+            for case in SCRIPTS.values():
+                run_in_child(replace(case, seed=seed), None)
         else:
             run_in_child(draw_case(seed), options.keep)
 

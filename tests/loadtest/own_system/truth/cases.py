@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 LIMIT_S = 5
 TIMEOUT_S = 2
+DEADLINE_S = 10
+ERROR_PERCENT = 1  # the default limit
 RECOVER_S = 60  # the default
 
 RUNS = ("retries", "load", "fault", "cutover", "rollback", "later listing")
@@ -104,7 +106,10 @@ redelivery and a lease each take the case's `delay_s`."""
 
 
 class Outage(NamedTuple):
-    """It begins `delay_s` after the command `after`, and strikes a `share` of the payments."""
+    """It begins `delay_s` after the command `after`, and strikes a `share` of the payments.
+
+    One of infinite length ends with the repair.
+    """
 
     after: str
     delay_s: float
@@ -125,10 +130,16 @@ class Case:
     flaws: set[str] = field(default_factory=set)
     traits: set[str] = field(default_factory=set)
     outages: list[Outage] = field(default_factory=list)
+    script: str = ""  # a drill's steps and thresholds, in place of the usual ones
 
     @property
     def has_references(self):
         return self.has("references") or self.has("a list of references")
+
+    @property
+    def allows_refusals(self):
+        """Whether its drill has a limit of its own for them."""
+        return self.has("declines") or self.policy == "give up"
 
     @property
     def limit_s(self):

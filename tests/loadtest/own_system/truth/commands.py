@@ -137,15 +137,17 @@ def _to_mix(case):
 
 
 def _to_drill(case):
+    load = f"load = {{ rate = {_RATE}, terminals = 40, mix.{_to_mix(case)} }}"
+    if case.script:
+        return f'title = "A drill"\n{load}\n{case.script}'
     steps = ", ".join(f'{{do="command", target="{name}"}}' for name in _COMMANDS[case.run])
-    is_refusing = case.has("declines") or case.policy == "give up"
     return f"""
         title = "A drill"
         method = [{steps}]
         hold_s = {12 if case.run == "fault" else 5}
-        load = {{ rate = {_RATE}, terminals = 40, mix.{_to_mix(case)} }}
+        {load}
         thresholds.max_downtime_ms = {1000 * case.limit_s}
-        {"thresholds.refused_percent = 30" if is_refusing else ""}
+        {"thresholds.refused_percent = 30" if case.allows_refusals else ""}
     """
 
 

@@ -35,6 +35,7 @@ class Payment:
     sent_s: float
     is_approved: bool | None = None
     is_answered: bool = False
+    answered_s: float = math.inf
     is_result_told: bool = False
     is_overruled: bool = False
     is_abandoned: bool = False
@@ -157,6 +158,7 @@ class Model:
         if is_reply_lost:
             raise Unavailable("ConnectionReset")
         payment.is_answered = payment.is_result_told = True
+        payment.answered_s = min(payment.answered_s, time.monotonic())
         if reference and self.case.has_references:
             payment.references_told.add(reference)
         return [method == "reverse" or bool(payment.is_approved), reference]
@@ -380,6 +382,12 @@ class Model:
 
     # --- commands, which return an exit status ---
 
+    @property
+    def held_s(self):
+        """The time from the fault to its repair, if there was one."""
+        times_s = self._commands_s
+        return times_s["repair"] - times_s["fail"] if "repair" in times_s else None
+
     def _since_s(self, command):
         return time.monotonic() - self._commands_s.get(command, math.inf)
 
@@ -394,6 +402,7 @@ class Model:
             each
             for each in self.case.outages
             if 0 <= self._since_s(each.after) - each.delay_s < each.length_s
+            and not (each.length_s == math.inf and "repair" in self._commands_s)
         ]
 
     def _note_command(self, name):

@@ -6,11 +6,22 @@
 4. Only `retries` gives advice, which names a flaw that the model has. A classic flaw gets its
    advice if it strikes most of its row.
 5. The result warns of errors that never end, and of no others.
+6. A drill misses the default limit on errors if, and only if, more than 1% of the model's payments
+   were reversed, timed out or refused unasked. The others hold for the rest of its checks.
 """
 
 from collections import Counter, defaultdict
 
-from tests.loadtest.own_system.truth.cases import FLAWS, LIMIT_S, OBSTACLES, RUNS
+from tests.loadtest.own_system.truth.cases import (
+    DEADLINE_S,
+    ERROR_PERCENT,
+    FLAWS,
+    LIMIT_S,
+    OBSTACLES,
+    RUNS,
+    TIMEOUT_S,
+    WITH_COMMANDS,
+)
 
 _NO_KEYS = {"has no keys", "keeps keys in one server's memory"}
 _EXPIRING = {"lets keys expire", "has only a lock that expires"}
@@ -44,6 +55,17 @@ _OTHER_ADVICE = {
 def _states(result, words):
     """Whether the result lists something with these words as not checked."""
     return any(words in claim["text"] for claim in result["claims"] if not claim["is_checked"])
+
+
+def rule_without_error_limit(result):
+    """Return what the other checks rule, so that a miss of that limit hides no wrong pass."""
+    statuses = {(check["metric"], check["status"]) for check in result.get("measured_checks", ())}
+    if ("error_percent", "missed") not in statuses:
+        return result["ruling"]
+    others = {status for metric, status in statuses if metric != "error_percent"}
+    if "missed" in others:
+        return "fail"
+    return "pass" if others == {"met"} else "inconclusive"
 
 
 class Judge:
@@ -109,6 +131,9 @@ class Judge:
 
     def list_violations(self, result):
         case, ruling, harms = self._case, result["ruling"], self._count_harms()
+        if case.run in WITH_COMMANDS:
+            ruling = rule_without_error_limit(result)
+            yield from (f"6: {each}" for each in self._list_wrong_error_checks(result))
         if ruling == "pass":
             if case.has("doubles bookings under new references") and _states(result, "listed row"):
                 del harms["extra_charge"], harms["extra_refund"], harms["excess_refund"]
@@ -125,6 +150,30 @@ class Judge:
         is_warned = any("still failed" in warning for warning in result["warnings"])
         if ruling == "pass" and is_warned != case.has("errors that never end"):
             yield f"5: the warnings are {result['warnings']}"
+
+    def _count_errors(self, deadline_s):
+        """Count the payments to which a drill's default limit applies."""
+        if self._case.policy == "give up":  # its errors are all refusals, with their own limit
+            return 0
+        count = 0
+        for each in self._payments:
+            has_timed_out = each.is_abandoned or each.answered_s - each.sent_s > deadline_s
+            is_refused = not each.is_told_approved
+            count += has_timed_out or (is_refused and not self._case.allows_refusals)
+        return count
+
+    def _list_wrong_error_checks(self, result):
+        if self._case.script or not result.get("figures"):
+            return
+        (check,) = (e for e in result["measured_checks"] if e["metric"] == "error_percent")
+        # An attempt that is under way at the deadline may still be answered.
+        least = self._count_errors(DEADLINE_S + TIMEOUT_S)
+        most = self._count_errors(DEADLINE_S - TIMEOUT_S)
+        counted = round(check["value"] * result["figures"]["slots"] / 100)
+        if not least <= counted <= most:
+            yield f"it counts {counted} errors, and the model {least} to {most}"
+        if (check["status"] == "met") != (100 * counted <= ERROR_PERCENT * len(self._payments)):
+            yield f"{counted} errors in {len(self._payments)} payments are {check['status']}"
 
     def _list_wrong_advice(self, result):
         flaws = self._case.flaws

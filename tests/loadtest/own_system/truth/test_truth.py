@@ -1,28 +1,19 @@
 """Kessai's verdict agrees with a payment system that knows the truth."""
 
-import json
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 
-from deploy.state import PROJECT
 from tests.loadtest.own_system.shop import Shop
 from tests.loadtest.own_system.truth.cases import draw_case
 from tests.loadtest.own_system.truth.commands import run_case, serving
 from tests.loadtest.own_system.truth.model import Model
 from tests.loadtest.own_system.truth.properties import Judge
 from tests.loadtest.own_system.truth.shortcuts import SHORTCUTS
+from tests.loadtest.own_system.truth.simulation import simulate
 
 HANG_S = 1200  # a rollback whose list lags by a minute takes ten minutes, nearly all in waits
-
-
-def simulate(*arguments):
-    command = [sys.executable, "-m", __package__, *map(str, arguments)]
-    done = subprocess.run(command, cwd=PROJECT, stdout=subprocess.PIPE, check=True)
-    return [json.loads(line) for line in done.stdout.splitlines()]
 
 
 @pytest.mark.parametrize(
