@@ -38,7 +38,8 @@ def log(folder, event, detail="", **facts):
 
 
 def fault(name, node="a3", from_ms=9_000, to_ms=13_500, number=1):
-    return [Injected(number, name, (node,), at_ms=from_ms), Healed(number, node, at_ms=to_ms)]
+    healed = Healed(number, node, began_ms=to_ms, at_ms=to_ms)
+    return [Injected(number, name, (node,), at_ms=from_ms), healed]
 
 
 def judge(folder):

@@ -46,6 +46,7 @@ class Simulated:
     terminals: int = 100
     hold_s: float = 20
     seed: int = 1
+    refusal_code: str = ""
 
     @property
     def end_s(self):
@@ -86,8 +87,11 @@ class Simulated:
             exchange = Exchange(
                 unanswered=failures, resent=failures if self.on_unknown == "retry" else 0
             )
+            code = self.refusal_code if result is Result.REFUSED else ""
             lines.append(
-                ResultRecord(ask, request.key, result, *times_ms, 1, "", exchange=exchange)
+                ResultRecord(
+                    ask, request.key, result, *times_ms, 1, "", code=code, exchange=exchange
+                )
             )
 
         lines.append(Intent(ask, sale.key, 1000 * due_s, 1000 * sent_s, sale))

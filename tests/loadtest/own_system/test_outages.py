@@ -11,6 +11,7 @@ from loadtest.client.history import gathered
 from loadtest.drills.verdict.request_checks import check_outage
 from loadtest.evidence.bursts import find_bursts
 from loadtest.evidence.customers import Conditions, measure_impact
+from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.junit import junit_xml
 from loadtest.reports.verdict_text import describe_verdict
@@ -197,7 +198,9 @@ def test_outage_of_the_share_that_a_pass_states_is_seen(rate, declined):
         def fails(attempt):
             return attempt.luck < declined or (0 <= attempt.at_s < 12 and attempt.shard < share)
 
-        simulated = Simulated(fails, "give up", rate=rate, hold_s=12, seed=seed)
+        simulated = Simulated(
+            fails, "give up", rate=rate, hold_s=12, seed=seed, refusal_code=DECLINED_BY_SYSTEM
+        )
         return simulated.verdict(5, refused_percent=100)
 
     sound = drill(0, 1)
