@@ -271,8 +271,7 @@ def _about_commands(scope: Scope) -> Iterator[Claim]:
             effects = [each.took_effect for each in commands if each.target == name]
             yield from _checked(topic, effects.count(True), f"the {noun} {name}", f"{ja} {name}")
             if not all(effects):
-                why = "it has no `active`" if None in effects else "its check did not show that"
-                en = f"whether the {noun} {name} had any effect ({why})"
+                en = f"whether the {noun} {name} had any effect (no check showed that)"
                 yield _unchecked(topic, en, f"{ja} {name} が実際に効いたかどうか")
     if not scope.observed:
         yield _unchecked(Topic.FAULTS, "a failover", "フェイルオーバー")

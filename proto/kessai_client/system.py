@@ -90,7 +90,10 @@ class Commands:
     """Required. Exits with 0 only if the system is whole, with its replicas on one primary."""
 
     active: str = ""
-    """Optional. Exits with 0 only during the fault, or once the operation has taken effect."""
+    """Exits with 0 only during the fault, or once the operation has taken effect.
+
+    A drill needs it for an operation, and for a fault that leaves the system healthy.
+    """
 
 
 class System:

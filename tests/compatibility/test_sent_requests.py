@@ -13,7 +13,7 @@ EVERY_METHOD = """
 on_unknown = "reverse"
 faults = {
     "cutover": Commands("touch moved", healthy="true", active="test -e moved"),
-    "rollback": Commands("rm moved", healthy="true"),
+    "rollback": Commands("rm moved", healthy="true", active="test ! -e moved"),
     "primary": Commands("touch cut", "rm cut", healthy="test ! -e cut"),
 }
 

@@ -26,6 +26,7 @@ from loadtest.drills.steps.base import describe_step
 from loadtest.own_system.books.jobs import sharing_start_up
 from loadtest.own_system.books.system import OwnSystem
 from loadtest.own_system.drill import definition, retries
+from loadtest.own_system.drill.operations import require_active
 from loadtest.own_system.drill.runner import SystemDrillRunner
 from loadtest.own_system.drill.time_limits import fit_limits, list_holds
 from loadtest.own_system.sending.capabilities import check_mix, list_methods
@@ -113,6 +114,9 @@ class SystemDrills:
         name, log = self._file.name, progress_printer(as_json)
         all_limits = [self._fit_limits(drill) for drill in drills]
         for drill, limits in zip(drills, all_limits, strict=True):
+            for step in drill.steps:
+                if isinstance(step, Command):
+                    require_active(step.target, self._system.faults[step.target], self._file.path)
             self._system.check_connections(drill.load.connections or None)
             check_mix(drill.load.mix or SALES)
             situations = definition.list_provoked(drill, self._file)

@@ -40,8 +40,11 @@ class PaymentApi(System):
             healthy="./check-replication.sh",
             # If the fault leaves the system healthy, add `active`, which exits with 0 during it.
         ),
-        # Without `repair`, it is a planned operation:
-        # "cutover": Commands(inject="./cutover.sh", healthy="./check-replication.sh"),
+        # Without `repair`, it is a planned operation. It needs `active`, which asks the system
+        # itself, and must fail before the operation and exit with 0 after it:
+        # "cutover": Commands(
+        #     inject="./cutover.sh", healthy="./check-replication.sh", active="./serves-new.sh"
+        # ),
     }
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """Injects, confirms and repairs the faults of a user's own system, with the user's commands.
 
 A fault counts only if `healthy` succeeds before it, fails during it, and succeeds again after its
-repair. `active`, if there is one, takes its place during the fault.
+repair. `active`, if there is one, takes its place during the fault, and must fail before it.
 Commands without a repair are passed on to `Operations`.
 """
 
@@ -20,7 +20,7 @@ from loadtest.evidence.events import CheckFailed, EventLog, Healed, Injected, Ob
 from loadtest.own_system.books.system import OwnSystem
 from loadtest.own_system.drill.commands import UserCommands, describe_status
 from loadtest.own_system.drill.health import TIMES, Check
-from loadtest.own_system.drill.operations import Operations, describe_done_already
+from loadtest.own_system.drill.operations import Operations
 from loadtest.own_system.drill.shell import Guardian
 from loadtest.runs.watch import POLL_INTERVAL_S, DrillFailed, StepCheckFailed
 
@@ -96,12 +96,20 @@ class CommandNemesis:
         healthy = self._commands.create_check(commands.healthy)
         if not healthy.settles(succeeds=True, within_s=_READY_WITHIN_S):
             raise self._explain_unhealthy(name, healthy)
-        if commands.active and not self._commands.create_check(commands.active).settles(
-            succeeds=False, within_s=_READY_WITHIN_S
-        ):
-            if not commands.repair:
-                raise DrillFailed(describe_done_already(name))
+        self._require_inactive(name, _READY_WITHIN_S)
+
+    def _require_inactive(self, name: str, within_s: float) -> None:
+        """Raise `DrillFailed` if `active` succeeds, because it could then prove nothing."""
+        commands = self._faults[name]
+        if commands.repair and not commands.active:
+            return
+        if self._commands.create_check(commands.active).settles(succeeds=False, within_s=within_s):
+            return
+        if commands.repair:
             raise DrillFailed(f"`active` of {name} succeeds before the fault; it must fail then")
+        raise DrillFailed(
+            f"`active` of {name} succeeds already; undo {name} first, or correct `active`"
+        )
 
     def inject(self, fault: Fault) -> None:
         """Break a healthy system, and wait until `inject` has exited. Raises `DrillFailed`."""
@@ -110,6 +118,7 @@ class CommandNemesis:
         healthy = self._commands.create_check(commands.healthy)
         if not healthy.learn_usual(self._recover_s):
             raise self._explain_unhealthy(name, healthy)
+        self._require_inactive(name, 0.0)  # the load or an earlier command may have changed it
         if not commands.repair:
             self._injected += 1
             self._repaired = {name: healthy}  # the earlier checks may be about the old system

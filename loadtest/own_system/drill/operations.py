@@ -1,8 +1,8 @@
 """Runs the planned operations of a user's own system, such as a cutover and its rollback.
 
-An operation has no repair. It is done once `inject` has exited with 0, `active` (if there is one)
-succeeds, and the system is healthy. Half a cutover is worse than a whole one, so an interrupted
-drill lets a running `inject` finish.
+An operation has no repair. It is done once `inject` has exited with 0, `active` has turned from
+failure to success, and the system is healthy. Half a cutover is worse than a whole one, so an
+interrupted drill lets a running `inject` finish.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from deploy.inputs.values import InputError
 from kessai_client.system import Commands
 from loadtest.evidence.events import OPERATION, EventLog, Injected, Observed, Operated
 from loadtest.own_system.drill.commands import UserCommands
@@ -41,11 +42,8 @@ class Operations:
         self.announce: Callable[[bool], None] = lambda is_done: None
 
     def run(self, number: int, name: str, texts: Commands, healthy: Check) -> None:
-        """Run an operation on a healthy system. Raises `DrillFailed`."""
+        """Run an operation on a healthy system, while its `active` fails. Raises `DrillFailed`."""
         commands, within_s = self._commands, self._commands.recover_s
-        active = commands.create_check(texts.active) if texts.active else None
-        if active and not active.settles(succeeds=False, within_s=0):
-            raise DrillFailed(describe_done_already(name))
         self.announce(False)
         self._log.add(Injected(number, OPERATION, (name,), lasts=False))
         self.unfinished = f"{name} continues in the background; check that it succeeds"
@@ -54,7 +52,7 @@ class Operations:
         status = commands.await_injection(guardian)
         if problem := self._finish(status):
             raise StepCheckFailed(problem)
-        if active and not active.settles(succeeds=True, within_s=within_s):
+        if not commands.create_check(texts.active).settles(succeeds=True, within_s=within_s):
             self._log.add(Observed(OPERATION, name, False))
             raise DrillFailed(f"`active` of {name} kept failing; correct it or `inject`")
         if not healthy.recovers(within_s):
@@ -62,7 +60,7 @@ class Operations:
             raise StepCheckFailed(
                 f"not healthy {within_s:g} s after {name} (recover_s), which has no `repair`"
             )
-        self._log.add(Observed(OPERATION, name, True if active else None))
+        self._log.add(Observed(OPERATION, name, True))
         self.unfinished = ""
         self.announce(True)
 
@@ -86,6 +84,11 @@ class Operations:
         return self.unfinished
 
 
-def describe_done_already(name: str) -> str:
-    """Say why an operation is not started whose `active` succeeds."""
-    return f"`active` of {name} succeeds already; undo {name} first, or correct `active`"
+def require_active(name: str, texts: Commands, path: str) -> None:
+    """Raise `InputError` for an operation in the file `path` that nothing could confirm."""
+    if not (texts.repair or texts.active):
+        raise InputError(
+            f"{path}: nothing would show that the planned operation {name} has happened. Add "
+            'active="COMMAND" to its Commands, with a command that fails before the operation '
+            "and exits with 0 after it"
+        )

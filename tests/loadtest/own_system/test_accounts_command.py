@@ -100,8 +100,8 @@ def test_rollback_does_not_hide_the_balances_that_its_cutover_got_wrong(wallet, 
     monkeypatch.setattr("loadtest.own_system.drill.runner._OBSERVED_S", 0.5)
     wallet.write("""
         faults = {
-            "cutover": Commands(inject="touch new", healthy="true"),
-            "rollback": Commands(inject="rm new", healthy="true"),
+            "cutover": Commands(inject="touch new", healthy="true", active="test -e new"),
+            "rollback": Commands(inject="rm new", healthy="true", active="test ! -e new"),
         }
         sound = balance
         def balance(self, account):

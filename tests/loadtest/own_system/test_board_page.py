@@ -9,11 +9,11 @@ from tests.loadtest.own_system.results import SECRET, assert_no_secret
 
 pytestmark = pytest.mark.soak
 
-CUTOVER = f"true {SECRET}"
+CUTOVER = f"touch moved; true {SECRET}"
 OPERATIONS = f"""
 faults = {{
-    "move": Commands("{CUTOVER}", healthy="true"),
-    "undo": Commands("true '<b>'", healthy="true"),
+    "move": Commands("{CUTOVER}", healthy="true", active="test -e moved"),
+    "undo": Commands("rm moved; true '<b>'", healthy="true", active="test ! -e moved"),
 }}
 """
 

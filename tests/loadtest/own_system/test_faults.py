@@ -140,6 +140,15 @@ def test_active_that_always_succeeds_is_refused_before_the_load(shop, output, mo
         Harness(shop, output, active="true").nemesis.require_ready("down")
 
 
+def test_active_that_has_begun_to_succeed_under_load_confirms_no_fault(shop, output):
+    harness = Harness(shop, output, inject="touch ran", healthy="true", active="test -e down")
+    harness.nemesis.require_ready("down")
+    (shop.folder / "down").touch()
+    with pytest.raises(DrillFailed, match="`active` of down succeeds before the fault"):
+        harness.nemesis.inject(Command("down"))
+    assert not (shop.folder / "ran").exists()
+
+
 @pytest.mark.soak
 def test_active_shows_a_repair_that_did_nothing(shop, output):
     harness = Harness(shop, output, 2, healthy="true", repair="true", active="test -e down")

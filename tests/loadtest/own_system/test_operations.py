@@ -22,7 +22,7 @@ from tests.waiting import LIMIT_S, until
 TWO_BOOKS = """
 faults = {
     "cutover": Commands(%r, healthy="true", active="test -e moved"),
-    "rollback": Commands(%r, healthy="true"),
+    "rollback": Commands(%r, healthy="true", active="test ! -e moved"),
 }
 place = property(lambda self: "new" if os.path.exists("moved") else "old")
 
@@ -132,7 +132,7 @@ def operate(shop, monkeypatch):
     with open_log(shop.folder / "commands.log") as output:
 
         def operate(recover_s=LIMIT_S, **commands):
-            usual = {"repair": "", "healthy": "true"}
+            usual = {"repair": "", "healthy": "true", "active": "test -e down"}
             operate.harness = harness = Harness(shop, output, recover_s, **usual | commands)
             harness.log.add(OperationsPlanned(("down",)))
             harness.nemesis.inject(Command("down"))
@@ -141,9 +141,8 @@ def operate(shop, monkeypatch):
         yield operate
 
 
-@pytest.mark.parametrize("active", ["", "test -e down"])
-def test_operation_that_keeps_the_system_healthy_is_done(operate, active):
-    harness = operate(active=active)
+def test_operation_that_keeps_the_system_healthy_is_done(operate):
+    harness = operate()
     summary = harness.finish()
     assert (summary.unplayed, summary.failed_steps, harness.is_healthy) == ("", (), True)
     assert list_states(harness.log.events) == [("down", State.DONE)]
@@ -155,6 +154,7 @@ def test_operation_that_keeps_the_system_healthy_is_done(operate, active):
     [
         ({"healthy": "test ! -e down"}, StepCheckFailed, "has no `repair`", State.UNFINISHED),
         ({"inject": "sleep 600"}, StepCheckFailed, "did not exit in time", State.UNFINISHED),
+        ({"inject": "true"}, DrillFailed, "kept failing", State.UNFINISHED),
         ({"active": "false"}, DrillFailed, "kept failing", State.UNFINISHED),
         ({"active": "true"}, DrillFailed, "succeeds already", State.NOT_STARTED),
         ({"healthy": "false"}, DrillFailed, "before the operation", State.NOT_STARTED),
@@ -211,9 +211,33 @@ def test_drill_fails_if_its_fault_drops_every_earlier_payment(shop):
 OPERATIONS = """
 faults = {
     "cutover": Commands("touch moved", healthy="true", active="test -e moved"),
-    "rollback": Commands("rm moved", healthy="true"),
+    "rollback": Commands("rm moved", healthy="true", active="test ! -e moved"),
 }
 """
+
+
+UNPROVEN_ROLLBACK = OPERATIONS.replace(', active="test ! -e moved"', "")
+
+
+@pytest.mark.soak(ci=True)
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+def test_drill_whose_operation_lacks_active_is_refused_before_any_payment(shop, options):
+    shop.write(UNPROVEN_ROLLBACK)
+    shop.drill.write_text(DRILL)
+    done = shop.run(*shop.drill_arguments, *options)
+    assert done.returncode in (2, 3)
+    assert "operation rollback" in done.stderr
+    assert 'active="' in done.stderr
+    assert (shop.bookings(), (shop.folder / "moved").exists()) == ({}, False)
+
+
+@pytest.mark.soak
+def test_operation_without_active_does_not_stop_runs_that_leave_it_out(shop):
+    shop.write(UNPROVEN_ROLLBACK)
+    shop.drill.write_text(DRILL.replace(', { do = "command", target = "rollback" }', ""))
+    assert shop.run(*shop.drill_arguments, "--dry-run").returncode == 0
+    assert shop.load("--verify")[0].returncode == 0
+    assert shop.run("verify", "latest", "--system", shop.path).returncode == 0
 
 
 def rehearse_with(shop, members):
@@ -249,6 +273,17 @@ def charges(self, prefix):
 """
     ruling, conclusion = rehearse_with(shop, members)
     assert ruling == "fail", conclusion
+
+
+@pytest.mark.soak
+def test_rollback_does_not_hide_a_booking_without_a_payment(shop):
+    shop.shorten_quiet_period()
+    members = """
+def charges(self, prefix):
+    return read_book() + ([("copy-1", 500)] if os.path.exists("moved") else [])
+"""
+    ruling, conclusion = rehearse_with(shop, members)
+    assert (ruling, "1 row without a payment" in conclusion) == ("inconclusive", True), conclusion
 
 
 @pytest.mark.soak

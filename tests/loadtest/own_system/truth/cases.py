@@ -67,6 +67,7 @@ OBSTACLES = {
     "reuses references after a move": Flaw(_OPERATIONS, needs="a list of references"),
     "answers a known id with 409": Flaw(policy="retry"),
     "fails on ids from before the cutover": Flaw(_OPERATIONS, "retry"),
+    "has a cutover that does nothing": Flaw(_OPERATIONS),
 }
 """These harm nobody here, but leave the run without evidence. It must be INCONCLUSIVE."""
 

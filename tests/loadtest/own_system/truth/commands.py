@@ -57,8 +57,8 @@ class Shop({bases}):
     has_looked = False
     faults = {{
         "fail": Commands("bash ctl fail", "bash ctl repair", "bash ctl healthy"),
-        "cutover": Commands("bash ctl cutover", healthy="bash ctl healthy"),
-        "rollback": Commands("bash ctl rollback", healthy="bash ctl healthy"),
+        "cutover": Commands("bash ctl cutover", "", "bash ctl healthy", "bash ctl serves_new"),
+        "rollback": Commands("bash ctl rollback", "", "bash ctl healthy", "bash ctl serves_old"),
     }}
 """
 _SENDING = """

@@ -425,7 +425,15 @@ class Model:
     def _repair(self):
         return self._note_command("repair")
 
+    def _serves_new(self):
+        return int("cutover" not in self._commands_s or "rollback" in self._commands_s)
+
+    def _serves_old(self):
+        return int(not self._serves_new())
+
     def _cutover(self):
+        if self.has("has a cutover that does nothing"):
+            return 0
         for payment in self.payments.values():
             if payment.method == "refund" and self.has("leaves the keys of refunds behind"):
                 payment.keys.clear()
