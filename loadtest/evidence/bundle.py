@@ -10,6 +10,7 @@
 | `acquirers.json`, `acquirer-NAME.csv` | the acquirers, and each test acquirer's books |
 | `system.json`, `listing.json`, `charges.ndjson` | a user's own system, and its bookings |
 | `charges-N.ndjson` | its bookings between two commands of a drill |
+| `earlier-rows.json` | how many rows it listed before the load, if it lists references |
 | `wrong-payments.csv`, `prometheus.json` | its wrong payments, and the series for its report |
 | `events.ndjson` | what the runner did and saw, and when |
 | `drill.json`, `load-plan.json` | what was run |

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -117,11 +118,14 @@ class Answer(msgspec.Struct, frozen=True):
     rows: int = 0
     """All listed rows."""
 
+    rows_with_amount: int = 0
+    """Those whose amount is not 0."""
+
     ignored: int = 0
     """The listed rows that lacked the prefix."""
 
     strangers: dict[str, int] = {}
-    """The size of the amount in each of those, by its id or reference."""
+    """How many of those have an amount other than 0, by their id or reference."""
 
     by_reference: int = 0
     """The listed rows that had a reference in place of an id."""
@@ -289,8 +293,8 @@ def _write_charges(reader: RowReader, file: SystemFile, job: ListCharges) -> Ans
         with open(job.references, "rb") as lines:
             ids = dict(map(msgspec.json.Decoder(tuple[str, str]).decode, lines))
     encode = msgspec.json.Encoder().encode
-    strangers: dict[str, int] = {}
-    rows = ignored = by_reference = 0
+    strangers: Counter[str] = Counter()
+    rows = ignored = by_reference = booked = 0
     listed = (
         reader.call_look_up(Path(job.ids)) if file.looks_up else reader.call_charges(job.prefix)
     )
@@ -303,10 +307,12 @@ def _write_charges(reader: RowReader, file: SystemFile, job: ListCharges) -> Ans
                 row = ids.get(name, name), *row[1:]
             if booking := parse_booking(row, job.path, job.prefix):
                 out.write(encode(booking) + b"\n")
+                if booking[1]:
+                    booked += 1
             else:
                 name, amount = cast(tuple[str, object], row)
-                if job.names_strangers:
-                    strangers[name.strip()] = abs(to_minor_units(amount) or 0)
+                if job.names_strangers and to_minor_units(amount) != 0:
+                    strangers[name.strip()] += 1
                 ignored += 1
                 if len(strangers) > _MAX_STRANGERS:
                     raise InputError(
@@ -320,5 +326,11 @@ def _write_charges(reader: RowReader, file: SystemFile, job: ListCharges) -> Ans
                     "were sent; does it return one page again and again?"
                 )
     return Answer(
-        file, {}, rows=rows, ignored=ignored, strangers=strangers, by_reference=by_reference
+        file,
+        {},
+        rows=rows,
+        rows_with_amount=booked + strangers.total(),
+        ignored=ignored,
+        strangers=dict(strangers),
+        by_reference=by_reference,
     )

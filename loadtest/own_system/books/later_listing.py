@@ -25,6 +25,7 @@ from loadtest.evidence.accounts import READING, Opening
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.charges import (
     CHARGES,
+    EARLIER_ROWS,
     LISTING,
     METHODS,
     PREFIX_LENGTH,
@@ -118,6 +119,7 @@ def list_later(
     if workers:
         _require_whole_history(run, history, workers.count)
     accounts = workers.count if workers and workers.remote else 0
+    rows = bundle.read_json(run / EARLIER_ROWS, int) if (run / EARLIER_ROWS).exists() else 0
     started = datetime.datetime.now(JST)
     folder = create_evidence_folder(parent, started, f"listing-of-{run.name}")
     try:
@@ -127,7 +129,9 @@ def list_later(
         if system.file.has_accounts:  # others may have moved the totals since the run
             system.bookkeeper.opening = Opening(bundle.read_opening(run).accounts)
             system.save_opening(folder)
-        listing = list_again(system, history, earlier, folder, accounts, resend=resend, say=say)
+        listing = list_again(
+            system, history, earlier, folder, accounts, earlier_rows=rows, resend=resend, say=say
+        )
         write_json(folder / LISTING, listing)
         result = _evaluate(folder, run, history)
         if result.examples:
@@ -149,12 +153,13 @@ def list_again(
     folder: Path,
     workers: int = 0,
     *,
+    earlier_rows: int = 0,
     resend: LoadPlan | None = None,
     say: Callable[[str], None] = lambda text: None,
 ) -> Listing:
     """Do steps 1 to 3 of `listing` for an earlier run, and step 4 with a plan to `resend` with.
 
-    Raises `InputError`.
+    `earlier_rows` were listed before that run's load. Raises `InputError`.
     """
     prefix = payment_id(history.intents[0].key)[:PREFIX_LENGTH]
     system.note_lag(earlier.lag_s)
@@ -163,7 +168,15 @@ def list_again(
     # If the run has a list of its own, that has shown every worker's account to be right.
     if workers and reader.is_wrong and earlier.problem:
         require_every_worker(reader.compare().balances, workers)
-    strangers = system.strangers
+    unknown = reader.count_unknown_charges()
+    # The rows that have come since the run may be other runs', so only the run's own count holds.
+    if not earlier.problem:
+        unknown = min(unknown, earlier.unknown_charges)
+    elif system.lists_references:  # it has no count, so any row may be from its time
+        unknown = max(0, unknown - earlier_rows)
+    else:
+        unknown = 0
+    system.mark_rows_as_earlier()
     if resend:
         if system.file.has_totals:
             system.bookkeeper.reopen_totals(add_up(history, reader.compare().balances).total.least)
@@ -173,14 +186,12 @@ def list_again(
         if not (has_result or reader.is_wrong):
             raise InputError(_explain_no_repeat(system, reader.describe()))
     reader.save_reading(folder / READING)
-    # The rows that have come since the run may be other runs', so only the run's own count holds.
     has_gained = system.strangers > (0 if earlier.unseen else earlier.strangers)
     return msgspec.structs.replace(
         reader.describe(),
         since="run",
         unseen=reader.count_unanswered() if has_gained else 0,
-        unknown_charges=min(earlier.unknown_charges, reader.count_unknown_charges())
-        + max(0, system.strangers - strangers),
+        unknown_charges=unknown + reader.count_unknown_charges(),
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -12,6 +12,7 @@ from loadtest.client.system import Outcome
 from loadtest.evidence.charges import BOOKING_METHODS, payment_id, to_id
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.own_system.sending.provoker import LOST
+from loadtest.own_system.sending.terminals import WORKERS_TRIAL_NAME
 
 
 class Answers(NamedTuple):
@@ -51,19 +52,10 @@ def _had_declined_repeat(record: ResultRecord) -> bool:
     )
 
 
-def list_doubtful_amounts(history: History, repeated: Container[str]) -> set[int]:
-    """Return the amounts of the payments that may have a booking under an unknown reference.
-
-    One that was sent once and approved has told its reference. In a shared sandbox, a further row
-    with its amount is far more likely another customer's.
-    """
-    amounts: set[int] = set()
-    for intent, last in history.calls():
-        is_approved = last is not None and last.result is Result.OK
-        is_retried = last is not None and last.exchange is not None and last.exchange.resent > 0
-        if not is_approved or is_retried or intent.again or to_id(intent.request) in repeated:
-            amounts.add(intent.request.amount_minor)
-    return amounts
+def list_workers_trials(history: History) -> set[str]:
+    """Return the ids and references of the trial payments that remote workers have sent."""
+    parts = (mark.name.partition(WORKERS_TRIAL_NAME) for mark in history.marks)
+    return {name for _, is_trial, name in parts if is_trial}
 
 
 @once_per_history

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,7 +20,7 @@ from loadtest.client.request import STAN_MAX
 from loadtest.client.system import Commands, Reply
 from loadtest.evidence.accounts import OPENING, Opening
 from loadtest.evidence.bundle import read_bookings
-from loadtest.evidence.charges import PREFIX_LENGTH, SystemFile
+from loadtest.evidence.charges import EARLIER_ROWS, PREFIX_LENGTH, SystemFile
 from loadtest.load.plan import LoadPlan, SystemPlan, new_tag
 from loadtest.own_system.books import jobs, repeats
 from loadtest.own_system.books.bookkeeper import Bookkeeper, Pace
@@ -31,8 +30,6 @@ from loadtest.runs.seal import write_json
 _START_S: Final = 60.0
 _LIST_S: Final = 120.0
 _LIST_S_PER_REQUEST: Final = 0.001
-# Digits alone are more likely a reference number, which also has twelve.
-_PAYMENT_ID: Final = re.compile(r"(?!\d+$)[0-9A-Z]{12}")
 _MAX_BOOKINGS_PER_REQUEST: Final = 100
 _MIN_INTERVAL_S: Final = 0.5
 _QUIET_PERIOD_S: Final = 10.0
@@ -68,6 +65,8 @@ class OwnSystem:
 
     _latest_list: jobs.Answer | None = None
     _listed_rows: int = 0
+    _earlier_rows: Counter[str] = field(default_factory=Counter)
+    _own_names: set[str] = field(default_factory=set)  # of its trial payments and accounts
     _trial_references: dict[str, str] = field(default_factory=dict)
     _trial_prefix: str = ""
     _trial_due: dict[str, int] = field(default_factory=dict)
@@ -162,35 +161,54 @@ class OwnSystem:
                 "each id, write look_up instead"
             )
         self.settle_s = max(self.settle_s, waited_s)
-        if latest := self._latest_list:
-            self.earlier_names = self.earlier_names.union(latest.strangers)
+        self.mark_rows_as_earlier()
+
+    def mark_rows_as_earlier(self) -> None:
+        """Take the latest list's strangers for rows that were there before any payment is sent."""
+        assert self._latest_list is not None
+        self.earlier_names = self.earlier_names.union(self._latest_list.strangers)
+        self._earlier_rows = self._count_strangers()
 
     @jobs.sharing_start_up()
     def open_accounts(self, system: SystemPlan, plan: LoadPlan, requests: float) -> SystemPlan:
         """After the trial, open the accounts for so many `requests`. Raises `InputError`."""
-        return self.bookkeeper.open_for(system, plan.mix or SALES, (plan.rate, requests), self.pace)
+        load = plan.rate, requests
+        system = self.bookkeeper.open_for(system, plan.mix or SALES, load, self.pace)
+        self._own_names.update(account.name for account in system.accounts)
+        if system.accounts and self._latest_list and (self.ignores_prefix or self.lists_references):
+            time.sleep(self.settle_s)  # until their deposits are listed
+            self.read_net_charges(self._trial_prefix, is_probe=False)
+            self.mark_rows_as_earlier()
+        return system
 
     def save_opening(self, folder: Path) -> None:
-        """Add the accounts and totals to a run's evidence, if it has any."""
+        """Add to a run's evidence what it begins with: accounts, totals and listed references."""
         if self.bookkeeper.opening != Opening():
             write_json(folder / OPENING, self.bookkeeper.opening)
+        if self.lists_references and self._trial_prefix and self._latest_list:
+            write_json(folder / EARLIER_ROWS, self._latest_list.rows_with_amount)
 
     @property
     def strangers(self) -> int:
         """How many rows of the latest list belong to no payment that was asked for."""
         return self._latest_list.ignored if self._latest_list else 0
 
-    def count_new_strangers(self, amounts: Container[int]) -> int:
-        """Count the latest list's strangers that have such an amount, and came after the trial.
+    def count_new_strangers(self, known: Iterable[str] = ()) -> int:
+        """Count the latest list's strangers that have appeared since `mark_rows_as_earlier`.
 
-        In a list of payment ids, an id with another prefix belongs to another run.
+        Those of Kessai's own trials and accounts are left out, as are the `known` names.
         """
-        strangers = self._latest_list.strangers if self._latest_list else {}
-        return sum(
-            amount in amounts and name not in self.earlier_names
-            for name, amount in strangers.items()
-            if self.lists_references or not _PAYMENT_ID.fullmatch(name)
-        )
+        own = {name.upper() for name in (*self._own_names, *known)}
+        new = self._count_strangers() - self._earlier_rows
+        return sum(rows for name, rows in new.items() if name not in own)
+
+    def _count_strangers(self) -> Counter[str]:
+        """Count the latest list's strangers by name, whose case a database may fold."""
+        counts: Counter[str] = Counter()
+        if self._latest_list:
+            for name, rows in self._latest_list.strangers.items():
+                counts[name.upper()] += rows
+        return counts
 
     def has_lost_trial(self, patience_s: float, say: Callable[[str], None]) -> bool:
         """Whether the trial's charges, which were once listed rightly, are wrong and stay so."""
@@ -229,6 +247,7 @@ class OwnSystem:
         answer = jobs.run(job, _START_S + 3 * (1 + len(methods)) * call_s)
         self.bookkeeper.add_trial(sum(answer.due.values()))
         self.earlier_names |= {*answer.references, *answer.due}
+        self._own_names.update(answer.references, answer.due)
         self._trial_references = answer.references
         self._trial_prefix, self._trial_due = prefix, answer.due
         return prefix, _drop_zeros(answer.due)

@@ -52,7 +52,10 @@ _DECLINED: Final = AttemptResult(
     Refused(), Result.REFUSED, code=DECLINED_BY_SYSTEM, detail="by the system"
 )
 _DECLINED_AS_EXPECTED: Final = AttemptResult(Responded(), Result.DECLINED, code=DECLINED_BY_SYSTEM)
-WORKERS_TRIAL_AMOUNTS: Final = range(2345, 2348)
+WORKERS_TRIAL_NAME: Final = "trial payment named "
+"""Starts a mark with an id or a reference that may be listed, and is no payment of the run."""
+
+_TRIAL_AMOUNTS: Final = range(2345, 2348)
 """There are several, because a system may decline a few payments at random."""
 _NOT_SENT: Final = "NOT_SENT"
 _NEVER_SENT: Final = AttemptResult(
@@ -94,6 +97,7 @@ class SystemConnections:
         self._worker = plan.worker_index
         self._write = meter.write
         self._trial_amount = 0
+        self._trial_names: list[str] = []
         self._retrying: dict[RecordedCall, Exchange] = {}
         self.prepare = self._prepare if system.file.prepares else None
 
@@ -142,13 +146,14 @@ class SystemConnections:
     async def _send_trial(self) -> None:
         """Raise `InputError` if this machine cannot pay, which is no fault of the system."""
         prefix = new_tag()[:PREFIX_LENGTH]
-        for number, amount in enumerate(WORKERS_TRIAL_AMOUNTS):
+        for number, amount in enumerate(_TRIAL_AMOUNTS):
             id_, account = f"{prefix}{number:07d}", self._accounts.of_trial
             payment = Payment(id_, amount, self._terminals[0], account=account)
             if isinstance(prepared := await self._attach_prepared(payment), CallResult):
                 result = prepared
             else:
                 result = await Attempt(self._pool).call("pay", prepared)
+            self._trial_names += filter(None, (id_, result.reference))
             if result.outcome is Outcome.APPROVED:
                 self._trial_amount = amount
                 return
@@ -164,6 +169,8 @@ class SystemConnections:
         self._record_abandoned()
         if self._trial_amount:  # only now, because the first mark is the start of the load
             self._write(Mark(f"{WORKERS_TRIAL}{self._trial_amount}", monotonic_ms()))
+        for name in self._trial_names:
+            self._write(Mark(WORKERS_TRIAL_NAME + name, monotonic_ms()))
         await self._pool.close()
         if warning := await self._pool.leftovers.describe():
             self._write(Mark(SCENARIO_NOTE + warning, monotonic_ms()))

@@ -1,5 +1,6 @@
 """Charges are read until the list can be trusted. Time is simulated."""
 
+from collections import Counter
 from types import SimpleNamespace
 
 import msgspec
@@ -9,7 +10,7 @@ from deploy.inputs.values import InputError
 from kessai import Outcome, Reply
 from kessai_client.records import SentCall
 from loadtest.checkers import run_checkers
-from loadtest.client.history import Result
+from loadtest.client.history import Mark, Result
 from loadtest.client.history_file import Recorder, scan
 from loadtest.evidence import bundle
 from loadtest.evidence.charges import CHARGES, LISTING, SYSTEM, Kind, Listing, SystemFile
@@ -20,15 +21,14 @@ from loadtest.own_system.books import jobs, listing
 from loadtest.own_system.books import system as own_system
 from loadtest.own_system.books.system import OwnSystem
 from loadtest.own_system.sending.loader import UserCodeFailed
+from loadtest.own_system.sending.terminals import WORKERS_TRIAL_NAME
 from loadtest.runs.seal import write_json
 from tests.loadtest.own_system.shop import (
     PREFIX,
     approved,
-    call_lines,
     history_lines,
     id_of,
     plan_in,
-    sale,
 )
 
 ALL = [(id_of(number), 100) for number in range(20)]
@@ -88,7 +88,7 @@ class ScriptedSystem:
         rows = [row for row in listed if row[0].startswith(job.prefix)]
         with open(job.out, "wb") as out:
             out.write(msgspec.json.Encoder().encode_lines(rows))
-        others = {id_: amount for id_, amount in listed if not id_.startswith(job.prefix)}
+        others = Counter(id_ for id_, _ in listed if not id_.startswith(job.prefix))
         ignored = len(listed) - len(rows)
         return jobs.Answer(FILE, {}, rows=len(listed), ignored=ignored, strangers=others)
 
@@ -305,37 +305,31 @@ def test_loss_is_counted_if_one_id_cannot_be_asked_for(scripted):
     ("later", "unknown"),
     [
         ([], 0),
-        ([("ch_2", 777)], 0),
+        ([("ch_2", 777)], 1),
         ([("ch_2", 100), ("ch_3", 100)], 2),
-        ([("OTHER0010008", 100)], 0),
-        ([("700100000042", 100)], 1),
+        ([("ch_1", 100)], 1),
+        ([("RETRY0010008", 100)], 1),
     ],
-    ids=["from before the run", "another amount", "the run's amount", "another run", "an RRN"],
+    ids=["none", "another amount", "the run's amount", "an earlier name", "shaped like an id"],
 )
-def test_new_row_with_the_amount_of_a_repeat_is_an_unknown_charge(scripted, later, unknown):
-    scripted.log.add(FAULT)
+def test_only_a_row_that_appears_during_the_run_is_an_unknown_charge(scripted, later, unknown):
     scripted.try_out(lambda *_: [("ch_1", 100), *scripted.trials])
     found, _ = scripted.save(lambda *_: [("ch_1", 100), *scripted.trials, *ALL, *later])
     assert found.unknown_charges == unknown
+    assert scripted.list_rulings()["extra_charge"] == ("unknown" if unknown else "pass", 0)
 
 
-@pytest.mark.parametrize(
-    ("other", "unknown"),
-    [
-        (approved(20), 0),
-        (approved(20, resent=1), 1),
-        (call_lines("T/20", sale(20), Result.UNKNOWN), 1),
-        (call_lines("T/20", sale(20), Result.REFUSED), 1),
-    ],
-    ids=["sent once", "retried", "unanswered", "declined"],
-)
-def test_other_customers_row_is_in_doubt_only_if_a_payment_of_its_amount_is(
-    scripted, other, unknown
-):
-    scripted.write_history([Result.OK] * len(ALL), other)
+def test_earlier_row_whose_case_a_migration_has_folded_is_not_new(scripted):
+    scripted.try_out(lambda *_: [("ch_1", 100), *scripted.trials])
+    earlier = [("CH_1", 100), *((id_.lower(), amount) for id_, amount in scripted.trials)]
+    assert scripted.save(lambda *_: [*earlier, *ALL])[0].unknown_charges == 0
+
+
+def test_trial_of_a_remote_worker_is_known_by_its_name_and_not_by_its_amount(scripted):
+    scripted.write_history([Result.OK] * len(ALL), [Mark(f"{WORKERS_TRIAL_NAME}ch_7", 9.0)])
     scripted.try_out(lambda *_: scripted.trials)
-    found, _ = scripted.save(lambda *_: [*scripted.trials, *ALL, (id_of(20), 100), ("ch_2", 100)])
-    assert (found.unknown_charges, found.strangers) == (unknown, 2)
+    found, _ = scripted.save(lambda *_: [*scripted.trials, *ALL, ("ch_7", 2345), ("ch_8", 2345)])
+    assert found.unknown_charges == 1
 
 
 def test_search_for_a_lost_payment_takes_no_row_of_the_run_for_an_unknown_charge(scripted):

@@ -110,9 +110,6 @@ class Judge:
     def list_violations(self, result):
         case, ruling, harms = self._case, result["ruling"], self._count_harms()
         if ruling == "pass":
-            if case.has("doubles bookings under new references") and _states(result, "listed row"):
-                del harms["extra_charge"], harms["extra_refund"], harms["excess_refund"]
-                del harms["excess_capture"]
             yield from (f"1: passed with {count} {name}" for name, count in harms.items())
             yield from (f"1: passed, but it {flaw}" for flaw in self._list_claimed_flaws(result))
             yield from (f"1: passed with {each}" for each in self._list_claimed_outages(result))
@@ -158,7 +155,7 @@ class Judge:
                 # A wrong charge may hide an error in a sum. An unknown row shows only there.
                 is_right |= count < harms[name] or has_unknown_rows
             elif has_unknown_rows:
-                is_right |= count < harms[name] and (count > 0 or _states(result, "listed row"))
+                is_right |= 0 < count < harms[name]
             if not is_right:
                 yield f"{name} counts {count}, and the model {harms[name]}"
         if impact := result.get("impact"):
@@ -172,8 +169,6 @@ class Judge:
         flaws = self._case.flaws & (FLAWS | OBSTACLES).keys()
         if self._case.client == "one thread" and _states(result, "races"):
             flaws -= {"loses updates of a balance"}
-        if _states(result, "listed row"):  # those of payments that were sent only once
-            flaws -= {"doubles bookings under new references"}
         if _states(result, "verify latest"):  # one that had come by the last list is a harm
             flaws -= {"doubles bookings later"}
         return sorted(flaws)
