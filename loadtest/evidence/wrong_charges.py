@@ -8,7 +8,6 @@ from itertools import starmap
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from deploy.plurals import count_of
 from loadtest.client.history import History
 from loadtest.evidence.charges import REPEAT, Balance, Charges, Kind, Listing, partition_calls
 from loadtest.evidence.ledger import ChargesNotListed
@@ -78,9 +77,9 @@ def _require_known_rows(listing: Listing, *, is_about_sales: bool) -> None:
         )
     if listing.unknown_charges:
         raise ChargesNotListed(
-            f"charges has gained {count_of(listing.unknown_charges, 'row')} without a payment of "
-            "this run, which may be second charges; store payment.id with each booking, and list "
-            "only the ids that start with the prefix, or else leave out other clients' rows"
+            f"charges has gained rows without a payment of this run ({listing.unknown_charges:,}), "
+            "which may be second charges; store payment.id with each booking, and list only the "
+            "ids that start with the prefix, or else leave out other clients' rows"
         )
 
 

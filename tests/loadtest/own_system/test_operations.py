@@ -283,7 +283,7 @@ def charges(self, prefix):
     return read_book() + ([("copy-1", 500)] if os.path.exists("moved") else [])
 """
     ruling, conclusion = rehearse_with(shop, members)
-    assert (ruling, "1 row without a payment" in conclusion) == ("inconclusive", True), conclusion
+    assert (ruling, "without a payment" in conclusion) == ("inconclusive", True), conclusion
 
 
 @pytest.mark.soak

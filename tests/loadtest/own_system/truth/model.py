@@ -18,6 +18,7 @@ _RACE_S = 0.005
 _HELD_S = 0.5  # the messages that a consumer holds when it dies
 _LEASES = 3
 _PAGE = 100
+_EARLIER_ROWS = [("ch_yesterday", 500), ("ch_yesterday", -500)]
 _SIGNS = {"pay": 1, "capture": 1, "refund": -1, "authorise": 0}
 
 
@@ -346,7 +347,8 @@ class Model:
         if self.has("lists the oldest page"):
             rows = rows[:_PAGE]
         by_reference = self.has("a list of references")
-        return [(row.reference if by_reference else row.id, row.amount) for row in rows]
+        listed = [(row.reference if by_reference else row.id, row.amount) for row in rows]
+        return _EARLIER_ROWS + listed if by_reference else listed
 
     def _look_up(self, id_, is_first):
         if is_first and id_[:5] == self.prefix:

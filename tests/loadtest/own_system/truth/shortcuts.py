@@ -22,6 +22,10 @@ def _ignore_unknown_references(patch):
     patch.setattr(listing.ChargeReader, "count_unknown_charges", lambda *arguments: 0)
 
 
+def _take_new_rows_for_another_customers(patch):
+    patch.setattr(OwnSystem, "count_new_strangers", lambda *arguments: 0)
+
+
 def _repeat_the_last_twenty(patch):
     def choose(times_ms, commands_ms):
         return [place for place, at_ms in enumerate(times_ms) if at_ms < commands_ms[0]][-20:]
@@ -80,6 +84,9 @@ SHORTCUTS = {
         _take_silence_for_an_answer: _case("retries", "has only a lock that expires"),
         _ignore_unknown_references: _case(
             "load", "books a retry under a new reference", "a list of references"
+        ),
+        _take_new_rows_for_another_customers: _case(
+            "load", "doubles bookings under new references", "a list of references"
         ),
         _repeat_the_last_twenty: _case("fault", "replicates keys with a lag"),
         _repeat_only_sales: _case("cutover", "leaves the keys of refunds behind", "refunds"),
