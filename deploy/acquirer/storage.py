@@ -28,6 +28,8 @@ BOOKS_FILE: Final = "books-v1.log"
 
 DAILY_COLUMNS: Final = (*Entry.__struct_fields__[:-1], "processed_at")
 
+_TAIL_BYTES: Final = 65_536  # far more than one line
+
 _decode_entry: Final = msgspec.json.Decoder(Entry).decode
 
 
@@ -87,29 +89,47 @@ class BooksFile:
 
 def _parse_lines(file: BinaryIO, path: Path) -> Iterator[Entry]:
     """Yield the entry of each complete line. Raises `BooksError` at a damaged one."""
+    after = f" after byte {start}" if (start := file.tell()) else ""
     for number, line in enumerate(file, 1):
         if not line.endswith(b"\n"):
             return
         content = line[9:-1]
         if line[:9] != b"%08x " % zlib.crc32(content):
-            raise BooksError(f"{path}: line {number} is damaged")
+            raise BooksError(f"{path}: line {number}{after} is damaged")
         try:
             yield _decode_entry(content)
         except msgspec.MsgspecError as problem:
-            raise BooksError(f"{path}: line {number}: {problem}") from problem
+            raise BooksError(f"{path}: line {number}{after}: {problem}") from problem
 
 
-def iterate_entries(folder: Path) -> Iterator[Entry]:
-    """Yield a test acquirer's entries in order, whether or not it runs. Raises `BooksError`."""
+def find_end(folder: Path) -> int:
+    """Return the offset at which the books' next entry will begin. Raises `BooksError`."""
     path = folder / BOOKS_FILE
     try:
         with path.open("rb") as file:
+            tail = file.seek(max(0, path.stat().st_size - _TAIL_BYTES))
+            return tail + file.read().rfind(b"\n") + 1
+    except OSError as problem:
+        raise BooksError(f"{path} cannot be read: {problem.strerror}") from problem
+
+
+def iterate_entries(folder: Path, from_byte: int = 0) -> Iterator[Entry]:
+    """Yield a test acquirer's entries in order, whether or not it runs. Raises `BooksError`.
+
+    `from_byte` is an earlier result of `find_end`.
+    """
+    path = folder / BOOKS_FILE
+    try:
+        with path.open("rb") as file:
+            file.seek(from_byte)
             yield from _parse_lines(file, path)
     except OSError as problem:
         raise BooksError(f"{path} cannot be read: {problem.strerror}") from problem
 
 
-def write_daily_file(folder: Path, out: Path, business_date: int | None = None) -> int:
+def write_daily_file(
+    folder: Path, out: Path, business_date: int | None = None, *, from_byte: int = 0
+) -> int:
     """Write the entries of one business date, or of all, as CSV. Return the number of rows.
 
     `out` appears only when it is complete. Raises `BooksError` or `OSError`.
@@ -118,7 +138,7 @@ def write_daily_file(folder: Path, out: Path, business_date: int | None = None) 
     with open_atomically(out) as file:
         writer = csv.writer(codecs.getwriter("utf-8")(file), lineterminator="\n")
         writer.writerow(DAILY_COLUMNS)
-        for entry in iterate_entries(folder):
+        for entry in iterate_entries(folder, from_byte):
             if business_date in (None, entry.business_date):
                 *values, at_ms = msgspec.structs.astuple(entry)
                 writer.writerow([*values, format_iso(at_ms)])

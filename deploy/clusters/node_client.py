@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any, Final
 
 import grpc
+import msgspec
 
 from coordinator.runtime.blocking_channel import BlockingChannel
 from coordinator.runtime.clocks import wall_ms
@@ -24,6 +25,7 @@ from deploy.topology import Endpoint
 from kessai_wire import control_pb2, control_pb2_grpc
 from kessai_wire.control_pb2 import FenceReply, MoveReply
 from node.ledger.tables import Table
+from node.replication.log import Entry
 
 WRITER: Final = "writer"
 """The role of every node of the PostgreSQL engine."""
@@ -220,6 +222,25 @@ class Control:
                 request = control_pb2.RowsRequest(keys=wanted[at : at + _ROWS_PER_CALL])
                 rows.update(call(request, timeout=10.0).rows)
         return rows
+
+    def read_range(self, table: Table, after: str, end: str) -> dict[str, bytes]:
+        """Read the first rows of a ledger table with `after` < key < `end`."""
+        request = control_pb2.RangeRequest(table=table, after=after, end=end)
+        with _rpc_errors(self.endpoint):
+            return dict(self._stub.Range(request, timeout=30.0).rows)
+
+    def read_log(self, after: Entry | None = None) -> list[Entry]:
+        """Read the entry `after` without its payload, and some committed entries that follow it.
+
+        By default that is the last committed one. The code OUT_OF_RANGE means that the log was
+        pruned past it, or has another hash there.
+        """
+        request = control_pb2.BackupRequest()
+        if after is not None:
+            request.after_index, request.after_hash = after.index, after.hash
+        with _rpc_errors(self.endpoint):
+            (chunk,) = self._stub.Backup(request, timeout=30.0)
+        return msgspec.msgpack.decode(chunk.data, type=list[Entry])
 
     def update_registry(self, part: bytes) -> str:
         """Send one chunk of a merchant list update to the leader; return any refusal, or ""."""

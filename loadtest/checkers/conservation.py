@@ -90,7 +90,18 @@ def check(evidence: Evidence) -> CheckResult:
             found += [f"with its archive, {words}" for words in more]
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
-    return CheckResult(looked_at, tuple(problems), len(distinct))
+    notes = []
+    if older := [each.name for each in evidence.in_sync_ledgers() if not _has_balances(each)]:
+        notes.append(
+            f"on {', '.join(older)}, the balance in each response was checked, but not the stored "
+            "ones: upgrade these nodes, or run `kessai audit`"
+        )
+    return CheckResult(looked_at, tuple(problems), len(distinct), tuple(notes))
+
+
+def _has_balances(ledger: Ledger) -> bool:
+    """Whether an export has the rows of accounts and coupons."""
+    return "balance" not in ledger.meta.unread_tables
 
 
 def _check_ledger(ledger: Ledger, scratch: Scratch) -> list[str]:
@@ -144,16 +155,20 @@ def _closing_merchants(
 
 def _by_account(
     ledger: Ledger, records: Iterable[_Linked], scratch: Scratch
-) -> list[tuple[Sequence[_Linked], Sequence[Forward], Sequence[Balance]]]:
-    """Partition the rows of accounts and coupons by token, with the oldest record first."""
+) -> list[tuple[Sequence[_Linked], Sequence[Forward], Sequence[Balance] | None]]:
+    """Partition the rows of accounts and coupons by token, with the oldest record first.
+
+    The balances are None if the export lacks them.
+    """
     services = _STORED | {Service.COUPON}
     relevant = (each for each in records if each[0].service in services and each[0].type)
     settled = scratch.sort(relevant, _Linked, lambda each: each[0].rrn)
+    balances = scratch.partition(ledger.balances, Balance, attrgetter("card_token"))
     return list(
         zip(
             scratch.partition(settled, _Linked, lambda each: each[0].card_token),
             scratch.partition(ledger.forward, Forward, attrgetter("card_token")),
-            scratch.partition(ledger.balances, Balance, attrgetter("card_token")),
+            balances if _has_balances(ledger) else [None] * len(balances),
             strict=True,
         )
     )
@@ -349,7 +364,7 @@ def _check_dcc_amounts(records: Iterable[_Linked]) -> Iterator[str]:
 def _check_balances(
     settled: Iterable[_Linked],
     forward: Iterable[Forward],
-    balances: Iterable[Balance],
+    balances: Iterable[Balance] | None,
     complete_after: int,
 ) -> Iterator[str]:
     """Check that each balance equals the sum of its movements and was never negative.
@@ -375,6 +390,8 @@ def _check_balances(
                 f"{record.key} reported a balance of {record.balance_minor} on "
                 f"{record.card_token}; the records add up to {running[account]}"
             )
+    if balances is None:
+        return
     held = {
         (row.service, row.card_token): row.amount_minor
         for row in balances
@@ -400,7 +417,7 @@ def _balance_change(record: Record, original: Record | None) -> int:
 
 
 def _check_coupons(
-    settled: Iterable[_Linked], forward: Iterable[Forward], balances: Iterable[Balance]
+    settled: Iterable[_Linked], forward: Iterable[Forward], balances: Iterable[Balance] | None
 ) -> Iterator[str]:
     """Yield a message for each coupon redeemed twice, or stored with the wrong redemption key."""
     users: dict[str, str] = {}
@@ -418,6 +435,8 @@ def _check_coupons(
             if users.get(each.card_token):
                 yield f"coupon {each.card_token} was redeemed twice, once by {each.used_by}"
             users[each.card_token] = each.used_by
+    if balances is None:
+        return
     held = {row.card_token: row.used_by for row in balances if row.service == Service.COUPON}
     for token in sorted(users.keys() | held.keys()):
         logged, kept = users.get(token, ""), held.get(token, "")

@@ -60,6 +60,8 @@ def check(evidence: Evidence) -> CheckResult:
     """Check that the replicas' logs, ledgers and audits agree with each other."""
     given_up = [each for each in evidence.ledgers if each.replica in evidence.given_up]
     ledgers = [each for each in evidence.ledgers if each not in given_up]
+    if len(ledgers) == 1 and ledgers[0].meta.is_read_by_key and ledgers[0].in_sync:
+        return _check_only_copy(ledgers[0], evidence.history.scratch)
     if [each.meta.source for each in ledgers] == ["database"]:
         return _check_primary(evidence.audits)
     if len(ledgers) < 2:
@@ -76,12 +78,12 @@ def check(evidence: Evidence) -> CheckResult:
         problems += found
         if one.meta.index == other.meta.index:
             shared += 1 + len(one.records)
-            problems += [*_compare_final_hashes(one, other), *_compare_ledgers(one, other, scratch)]
+            problems += _compare_final_hashes(one, other)
+            compare = _compare_recent_rows if one.meta.is_read_by_key else _compare_ledgers
+            problems += compare(one, other, scratch)
         elif _has_whole_run(one) and _has_whole_run(other):
             shared += len(one.records)
-            since_ms = max(one.horizon.start_ms, other.horizon.start_ms)
-            ours, theirs = (_since(each, since_ms, scratch) for each in (one, other))
-            problems += _compare_ledgers(ours, theirs, scratch)
+            problems += _compare_recent_rows(one, other, scratch)
         if not shared and one.in_sync and other.in_sync:
             apart.append(f"{one.name} and {other.name}")
         compared += shared
@@ -100,6 +102,16 @@ def check(evidence: Evidence) -> CheckResult:
     return CheckResult(compared, tuple(problems), len(problems), tuple(notes))
 
 
+def _check_only_copy(ledger: Ledger, scratch: Scratch) -> CheckResult:
+    """Check the log of a running cluster that has one copy left, or whose others are unknown."""
+    problems = _check_log_continuity(ledger, _summarise_log(ledger, scratch))
+    note = f"{ledger.name} is the only copy in sync, so no replicas were compared"
+    if ledger.meta.source == "database":
+        note = "only the primary was read; the database's standbys were not compared"
+    notes = (note,) if ledger.meta.source == "replica" else (note, _NO_LOG)
+    return CheckResult(len(ledger.records), tuple(problems), len(problems), notes)
+
+
 def _check_primary(audits: Sequence[Audit]) -> CheckResult:
     """Check the audit of an external database's primary; Kessai cannot reach its standbys."""
     if not any(each.records or each.problem for each in audits):
@@ -112,6 +124,18 @@ def _check_primary(audits: Sequence[Audit]) -> CheckResult:
 def _has_whole_run(ledger: Ledger) -> bool:
     """Whether a replica's ledger export reaches the log index at which the test run ended."""
     return ledger.meta.run_end_index is not None and ledger.meta.index >= ledger.meta.run_end_index
+
+
+def _compare_recent_rows(one: Ledger, other: Ledger, scratch: Scratch) -> list[str]:
+    """Compare two ledgers of which one may have deleted more old rows than the other."""
+    since_ms = max(one.horizon.start_ms, other.horizon.start_ms)
+    ours, theirs = (_since(each, since_ms, scratch) for each in (one, other))
+    unread = {*one.meta.unread_tables, *other.meta.unread_tables}
+    if "balance" in unread:
+        ours, theirs = replace(ours, balances=()), replace(theirs, balances=())
+    if "decision" in unread:
+        ours, theirs = replace(ours, decisions=()), replace(theirs, decisions=())
+    return _compare_ledgers(ours, theirs, scratch)
 
 
 def _since(ledger: Ledger, since_ms: int, scratch: Scratch) -> Ledger:

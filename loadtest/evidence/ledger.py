@@ -207,6 +207,8 @@ class Meta(msgspec.Struct, frozen=True, tag="meta", tag_field="kind"):
     """The header of a ledger export: its replica and log position.
 
     `run_end_index` is set if the export has only one run's rows, which are final from that index.
+    If it `is_read_by_key`, no audit goes with it, and its horizon may be from a later index.
+    `unread_tables` names those that its node was too old to serve in that way.
     """
 
     format: int
@@ -219,6 +221,8 @@ class Meta(msgspec.Struct, frozen=True, tag="meta", tag_field="kind"):
     prune_index: int
     run_end_index: int | None = None
     source: ExportSource = "replica"
+    is_read_by_key: bool = False
+    unread_tables: tuple[str, ...] = ()
 
 
 class End(msgspec.Struct, frozen=True, tag="end", tag_field="kind"):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import csv
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Final
 
-from deploy.acquirer.storage import BooksError, write_daily_file
+from deploy.acquirer.storage import BooksError, find_end, write_daily_file
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cluster
 from deploy.topology import Topology
@@ -80,23 +80,33 @@ def save_acquirers(folder: Path, topology: Topology) -> None:
         write_json(folder / bundle.ACQUIRERS, listed)
 
 
-def take_books(folder: Path, cluster: Cluster, log: EventLog, *, is_idle: bool) -> None:
+def find_ends_of_books(cluster: Cluster) -> dict[str, int]:
+    """Return where each test acquirer's books end now. Raises `ClusterError` and `BooksError`."""
+    acquirers = cluster.topology.simulated_acquirers
+    return {each.name: find_end(cluster.acquirer_folder(each.name)) for each in acquirers}
+
+
+def take_books(
+    folder: Path, cluster: Cluster, log: EventLog, starts: Mapping[str, int] | None
+) -> None:
     """Save the list of acquirers, and each test acquirer's daily file, to `folder`.
 
-    Unless the cluster `is_idle`, only the rows of the terminals in the folder's histories are kept.
+    `starts` is what `find_ends_of_books` returned before the load. With it, only the later rows
+    of the terminals in the folder's histories are kept.
     """
     acquirers = cluster.topology.acquirers
     if not acquirers:
         return
     save_acquirers(folder, cluster.topology)
-    terminals = None if is_idle else _read_terminals(folder)
+    terminals = None if starts is None else _read_terminals(folder)
     for each in acquirers:
         if not each.simulated:
             log.note(f"the books of {each.name} are not checked", "it is a real acquirer")
             continue
         path = bundle.books_path(folder, each.name)
         try:
-            write_daily_file(cluster.acquirer_folder(each.name), path)
+            start = starts.get(each.name, 0) if starts else 0
+            write_daily_file(cluster.acquirer_folder(each.name), path, from_byte=start)
             if terminals is not None:
                 _keep_terminals(path, terminals)
         except (BooksError, ClusterError, OSError) as problem:

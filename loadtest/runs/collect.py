@@ -1,11 +1,13 @@
 """Collects evidence after the load: resolves unknown outcomes and exports the ledgers.
 
-Each in-sync replica audits itself: it checks its totals, and rebuilds its ledger from the log for
-comparison. If the log was pruned, it compares each later record with its log entry instead.
+On a cluster that was started for the run, each in-sync replica also audits itself: it checks its
+totals, and rebuilds its ledger from the log for comparison. If the log was pruned, it compares each
+later record with its log entry instead.
 
-On a running cluster, other clients may keep paying, so the replicas can be exported at different
-log indexes. Each export must be at or after `run_end_index`, the index from which the run's own
-rows no longer change.
+A running cluster may have a large ledger, so only the run's own rows and log entries are read
+(`run_export`), and nothing is audited. Other clients may keep paying, so the replicas can be
+exported at different log indexes. Each export must be at or after `run_end_index`, the index from
+which the run's own rows no longer change.
 """
 
 from __future__ import annotations
@@ -13,14 +15,15 @@ from __future__ import annotations
 import random
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, Self
 
 import msgspec
 
+from deploy.acquirer.storage import BooksError
 from deploy.clusters import ClusterError
 from deploy.clusters.directory import directory
 from deploy.clusters.interface import Cluster
-from deploy.clusters.node_client import NodeStatus, leader_of
+from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of
 from deploy.operations.audit import ClusterAudit
 from deploy.operations.audit import audit as audit_cluster
 from deploy.plurals import count_of
@@ -37,11 +40,15 @@ from loadtest.evidence.bundle import Replicas
 from loadtest.evidence.events import EventLog, Stopped
 from loadtest.evidence.ledger import Audit
 from loadtest.evidence.scope import RunScope
-from loadtest.runs.acquirer_evidence import await_empty_outboxes, take_books
+from loadtest.runs.acquirer_evidence import await_empty_outboxes, find_ends_of_books, take_books
 from loadtest.runs.aged_ledger import AgedLedger
-from loadtest.runs.database_evidence import export_database
+from loadtest.runs.database_evidence import export_database, try_database
 from loadtest.runs.exports import LineFilter, export_ledgers
+from loadtest.runs.run_export import RunExport, try_reading
+from loadtest.runs.run_rows import RunKeys
 from loadtest.runs.watch import DrillFailed
+from node.postgres.errors import DatabaseError
+from node.replication.log import Entry
 
 _GIVE_UP_MS: Final = 15_000.0
 _FIRST_RETRIES: Final = 32
@@ -49,6 +56,27 @@ _AUDIT_ATTEMPTS: Final = 3  # a node on a busy machine may miss a status request
 _STILL_S: Final = 15.0
 _DATABASE_FAILOVER_S: Final = 60.0
 _ATTACH_S: Final = 5.0
+_ACCESS_ADVICE: Final = (
+    ". The check needs the operator's certificate, and the control port of every in-sync node; "
+    "see `kessai status`"
+)
+
+
+class Start(int):
+    """The log index after which a run's entries begin, with what else marks that moment.
+
+    `chain_hash` is that entry's, if there is a log. `books` has the size of each test acquirer's.
+    """
+
+    chain_hash: bytes
+    books: Mapping[str, int]
+
+    def __new__(
+        cls, index: int, chain_hash: bytes = b"", books: Mapping[str, int] | None = None
+    ) -> Self:
+        start = super().__new__(cls, index)
+        start.chain_hash, start.books = chain_hash, books or {}
+        return start
 
 
 def resolve(folder: Path, topology: Topology, seed: int) -> int:
@@ -89,18 +117,51 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
     return len(intents)
 
 
-def attach(cluster: Cluster) -> int:
-    """Wait for a leader and return its applied log index, after which this run's entries begin.
+def attach(cluster: Cluster) -> Start:
+    """Before the load, try every read that `gather` needs, and return where the run begins.
 
-    Raises `ClusterError` if no leader responds.
+    A node that has just stopped gets the time to leave the in-sync set. Raises `ClusterError`.
     """
-    leader = cluster.wait(lambda: leader_of(cluster.statuses()), _ATTACH_S, 0.1)
-    if leader is None:
-        raise ClusterError(
-            f"no leader of {cluster.topology.cluster} responds on its control port, so its ledger "
-            "cannot be checked: see `kessai status`"
-        )
-    return leader.applied_index
+    began_ms = cluster.now_ms()
+    while True:
+        statuses = cluster.statuses()
+        try:
+            return _find_start(cluster, statuses)
+        except (BooksError, ClusterError, DatabaseError) as problem:
+            within_s = _STILL_S if any(statuses.values()) else _ATTACH_S
+            if cluster.now_ms() - began_ms >= 1000 * within_s:
+                advice = _ACCESS_ADVICE if isinstance(problem, ClusterError) else ""
+                raise ClusterError(
+                    f"no payment was sent, because the ledger of {cluster.topology.cluster} "
+                    f"cannot be checked: {problem}{advice}"
+                ) from problem
+        cluster.sleep(0.25)
+
+
+def _find_start(cluster: Cluster, statuses: Mapping[str, NodeStatus | None]) -> Start:
+    """Raise `BooksError`, `ClusterError` or `DatabaseError` unless all evidence can be read."""
+    topology, endpoints = cluster.topology, cluster.topology.control_endpoints
+    if (leader := leader_of(statuses)) is None:
+        if not any(statuses.values()):
+            with Control(next(iter(endpoints.values()))) as control:
+                control.status()  # for its error, which tells a refusal from a closed port
+        raise ClusterError("no leader responds on its control port")
+    books = find_ends_of_books(cluster)
+    if topology.postgres:
+        try_database(topology, leader)
+        return Start(leader.applied_index, books=books)
+    for replica in leader.counted:
+        name = replica.partition("/")[0]
+        if name not in endpoints:
+            raise ClusterError(f"the in-sync node {name} is not in the topology")
+        try:
+            with Control(endpoints[name]) as control:
+                try_reading(control, has_log=True)
+        except ControlError as problem:
+            raise ClusterError(f"{name} is in sync, but cannot be read: {problem}") from problem
+    with Control(endpoints[leader.node]) as control:
+        last = control.read_log()[0]
+    return Start(last.index, last.hash, books)
 
 
 def gather(
@@ -108,58 +169,57 @@ def gather(
     cluster: Cluster,
     log: EventLog,
     seed: int,
-    start_index: int | None = None,
+    start: int | None = None,
     aged: AgedLedger | None = None,
 ) -> None:
     """After the load, retry the unanswered requests, and save the ledgers and books to `folder`.
 
-    `start_index` is the result of `attach`, if used. `aged` is the ledger that was preloaded.
+    `start` is the result of `attach`, if used. `aged` is the ledger that was preloaded.
     """
+    assert start is None or isinstance(start, Start)
     if retried := resolve(folder, cluster.topology, seed):
         log.note("retried after the load", f"{retried} requests with an unknown outcome")
-    await_empty_outboxes(cluster, log, is_idle=start_index is None)
+    await_empty_outboxes(cluster, log, is_idle=start is None)
     try:
-        take_ledgers(folder, cluster, log, start_index, aged)
+        take_ledgers(folder, cluster, log, start, aged)
     except DrillFailed as problem:
         log.add(Stopped(f"no ledgers: {problem}"))
-    take_books(folder, cluster, log, is_idle=start_index is None)
+    take_books(folder, cluster, log, None if start is None else start.books)
 
 
 def take_ledgers(
     folder: Path,
     cluster: Cluster,
     log: EventLog,
-    start_index: int | None = None,
+    start: Start | None = None,
     aged: AgedLedger | None = None,
 ) -> None:
     """Save each reachable replica's ledger to `folder`, and audit the replicas that are in sync.
 
-    Other replicas are exported as they are. With `start_index`, other traffic may continue, and
-    only the rows of the folder's histories are kept. Raises `DrillFailed` if the in-sync replicas
-    do not converge.
+    Other replicas are exported as they are. With `start`, other traffic may continue, only the rows
+    of the folder's histories are read, and nothing is audited. Raises `DrillFailed` if the in-sync
+    replicas do not converge.
     """
     if cluster.topology.postgres:
-        replicas = _export_database(folder, cluster, log, start_index)
+        replicas = _export_database(folder, cluster, log, start)
     else:
-        replicas = _export_replicas(folder, cluster, log, start_index, aged)
+        replicas = _export_replicas(folder, cluster, log, start, aged)
     encoded = msgspec.json.encode(replicas)
     (folder / bundle.REPLICAS).write_bytes(msgspec.json.format(encoded, indent=2))
 
 
-def _run_filter(folder: Path, start_index: int | None, end_index: int) -> LineFilter:
-    """Return a function that drops other clients' rows from a ledger export.
-
-    It keeps every row if `start_index` is None.
-    """
-    if start_index is None:
-        return iter
-    return RunScope.of(history_file.scan(folder), start_index, end_index).filter
+def _plan_run_export(folder: Path, start: Start, end_index: int) -> tuple[LineFilter, RunExport]:
+    """Return the filter that drops other clients' rows from an export, and how to read that."""
+    history = history_file.scan(folder)
+    first = Entry(int(start), 0, b"", start.chain_hash)
+    scope = RunScope.of(history, first.index, end_index)
+    return scope.filter, RunExport(RunKeys.of(history), first, end_index)
 
 
 def _export_database(
-    folder: Path, cluster: Cluster, log: EventLog, start_index: int | None
+    folder: Path, cluster: Cluster, log: EventLog, start: Start | None
 ) -> Replicas:
-    """Export and audit the ledger of the PostgreSQL engine."""
+    """Export the ledger of the PostgreSQL engine, and audit it unless there is a `start`."""
 
     def find_serving_node() -> NodeStatus | None:
         """Poll the nodes once, and return the status of the first that is serving, or None."""
@@ -168,33 +228,40 @@ def _export_database(
     node = cluster.wait(find_serving_node, _DATABASE_FAILOVER_S, 0.25)
     if node is None:
         raise DrillFailed("no node can commit to the database")
-    select = _run_filter(folder, start_index, node.applied_index)
-    names = export_database(folder, cluster, node, select)
-    audited = audit_all(cluster.topology.control_endpoints, log)
+    audits: tuple[Audit, ...] = ()
+    if start is None:
+        names = export_database(folder, cluster, node, iter, None)
+        audits = _audit_for_evidence(cluster.topology.control_endpoints, log)
+    else:
+        select, run = _plan_run_export(folder, start, node.applied_index)
+        names = export_database(folder, cluster, node, select, run)
     return Replicas(
         states=msgspec.to_builtins(cluster.statuses()),
-        audits=msgspec.convert(audited.replicas, tuple[Audit, ...], from_attributes=True),
+        audits=audits,
         counted=tuple(f"{name}/" for name in names),  # a server has no disk id
     )
 
 
 def _export_replicas(
-    folder: Path, cluster: Cluster, log: EventLog, start_index: int | None, aged: AgedLedger | None
+    folder: Path, cluster: Cluster, log: EventLog, start: Start | None, aged: AgedLedger | None
 ) -> Replicas:
-    """Export the ledgers of the embedded engine, and audit the in-sync replicas."""
-    statuses, leader, end_index = _await_convergence(cluster, idle=start_index is None)
+    """Export the ledgers of the embedded engine, and audit them unless there is a `start`."""
+    statuses, leader, end_index = _await_convergence(cluster, idle=start is None)
     counted = frozenset(leader.counted)
     found = {name: each for name, each in statuses.items() if each is not None}
     endpoints = cluster.topology.control_endpoints
     # An audit needs a common index, which only in-sync replicas are sure to reach.
     in_sync = {name: endpoints[name] for name, each in found.items() if each.replica in counted}
+    reachable = {name: endpoints[name] for name in found}
+    audits: tuple[Audit, ...] = ()
     if aged:
         audits, errors = aged.take(folder, found, in_sync)
+    elif start is None:
+        errors = export_ledgers(folder, reachable)
+        audits = _audit_for_evidence(in_sync, log)
     else:
-        select = _run_filter(folder, start_index, end_index)
-        errors = export_ledgers(folder, {name: endpoints[name] for name in found}, select)
-        audited = audit_all(in_sync, log).replicas
-        audits = msgspec.convert(audited, tuple[Audit, ...], from_attributes=True)
+        select, run = _plan_run_export(folder, start, end_index)
+        errors = export_ledgers(folder, reachable, select, run.read)
     for name, error in errors.items():
         log.note(f"no ledger of {name}", error)
     replicas = Replicas(
@@ -209,6 +276,12 @@ def _export_replicas(
         elif each.replica not in counted:
             log.note(f"{name} is not in sync", _out_of_sync_reason(each, leader))
     return replicas
+
+
+def _audit_for_evidence(endpoints: Mapping[str, Endpoint], log: EventLog) -> tuple[Audit, ...]:
+    """Do `audit_all`, and return the audits as the evidence stores them."""
+    audited = audit_all(endpoints, log).replicas
+    return msgspec.convert(audited, tuple[Audit, ...], from_attributes=True)
 
 
 def audit_all(endpoints: Mapping[str, Endpoint], log: EventLog) -> ClusterAudit:

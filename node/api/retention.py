@@ -27,6 +27,8 @@ _READABLE: Final = (
     Table.HORIZON,
     Table.TOTAL,
     Table.ARCHIVED,
+    Table.BALANCE,
+    Table.DECISION,
 )
 
 

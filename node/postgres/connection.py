@@ -29,6 +29,9 @@ WHERE name IN ('transaction_timeout', 'idle_session_timeout')
 """
 """Overrides what the server, database or role has configured, if its version has the setting."""
 
+USE_INDEX_ORDER: Final = "SET enable_seqscan = off; SET enable_bitmapscan = off"
+"""Statistics lack the newest rows, and these plans would read a whole range for each page."""
+
 _SECRETS: Final = frozenset(
     {"password", "sslpassword", "oauth_client_secret", "scram_client_key", "scram_server_key"}
 )

@@ -12,7 +12,7 @@ from typing import Final, LiteralString
 from kessai_wire.services import ACQUIRED_SERVICES
 from node.ledger.commands import Service
 from node.ledger.tables import LedgerStorage, Record, Table, decode_record
-from node.postgres.connection import Connection
+from node.postgres.connection import USE_INDEX_ORDER, Connection
 from node.postgres.damage import DECODE_ERRORS
 from node.postgres.errors import DatabaseError
 from node.postgres.snapshot import snapshot_on
@@ -62,8 +62,7 @@ class DatabaseRecords:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        # Statistics lack the newest rows, and these plans would read a whole range for each page.
-        connection.execute("SET enable_seqscan = off; SET enable_bitmapscan = off")
+        connection.execute(USE_INDEX_ORDER)
 
     def copy_tables(self, tables: Collection[Table]) -> tuple[int, LedgerStorage]:
         """Return the newest batch index and these tables, from one snapshot."""

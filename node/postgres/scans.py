@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from node.ledger.tables import EMPTY_OUTBOX, Table
-from node.postgres.connection import SESSION_SETUP
+from node.postgres.connection import SESSION_SETUP, USE_INDEX_ORDER
 from node.postgres.session import Session, ignore_warning
 
 # It reads one row per terminal that has used an acquirer. A partial index on `value` would avoid
@@ -77,6 +77,7 @@ class TableScanner:
                 self._session = await Session.open(dsn, self._timeout_ms, ignore_warning)
                 self._dsn = dsn
                 await self._session.execute(SESSION_SETUP.encode())
+                await self._session.execute(USE_INDEX_ORDER.encode())
             (value,) = await self._session.execute(build_query(self._session))
         except BaseException:
             self.close()

@@ -47,6 +47,14 @@ SELECT key, value FROM (
     SELECT key, record FROM payments WHERE %(table)s = 'record'
 ) stored
 """
+_RANGE: Final = """
+(SELECT key, value FROM ledger WHERE tab = %(table)s AND key > %(after)s AND key < %(end)s
+    ORDER BY key LIMIT %(rows)s)
+UNION ALL
+(SELECT key, record FROM payments WHERE %(table)s = 'record' AND key > %(after)s AND key < %(end)s
+    ORDER BY key LIMIT %(rows)s)
+ORDER BY key LIMIT %(rows)s
+"""
 
 
 class Snapshot:
@@ -73,6 +81,11 @@ class Snapshot:
     def scan(self, table: Table) -> Generator[tuple[str, bytes]]:
         """Yield every row of a ledger table in key order."""
         return self._stream_query_rows(_ROWS + "ORDER BY key", table=table.value)
+
+    def read_range(self, table: Table, after: str, end: str) -> dict[str, bytes]:
+        """Return the first rows with `after` < key < `end`. Set `USE_INDEX_ORDER` beforehand."""
+        arguments = {"table": table.value, "after": after, "end": end, "rows": _FETCH_ROWS}
+        return dict(self._connection.execute(_RANGE, arguments, binary=True).fetchall())
 
     def payments_of(self, merchant: str, day: int) -> Generator[tuple[str, bytes]]:
         """Yield a merchant's encoded payment records for one business date (YYYYMMDD)."""

@@ -44,7 +44,7 @@ Fields and kinds may be added: ignore unknown ones.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -97,14 +97,20 @@ def export_lines(frozen: FrozenLedger, node: str) -> Generator[str]:
     Raises `SnapshotFailed` if the view is cancelled.
     """
     try:
-        count = 0
-        for fields in _export_objects(frozen, node):
+        for line in encode_lines(_export_objects(frozen, node)):
             frozen.check_cancelled()
-            yield _encode(fields).decode()
-            count += 1
-        yield _encode({"kind": "end", "lines": count}).decode()
+            yield line
     finally:
         frozen.close()
+
+
+def encode_lines(objects: Iterable[object]) -> Iterator[str]:
+    """Yield the line of each export object, and then the `end` line."""
+    count = 0
+    for fields in objects:
+        yield _encode(fields).decode()
+        count += 1
+    yield _encode({"kind": "end", "lines": count}).decode()
 
 
 def _export_objects(frozen: FrozenLedger, node: str) -> Iterator[dict[str, object]]:
@@ -122,11 +128,11 @@ def _export_objects(frozen: FrozenLedger, node: str) -> Iterator[dict[str, objec
         "prune_index": meta.prune_index,
         "prune_hash": meta.prune_hash,
     }
-    yield from map(_entry_object, frozen.entries())
-    yield from _ledger_objects(frozen.rows)
+    yield from map(entry_object, frozen.entries())
+    yield from ledger_objects(frozen.rows)
 
 
-def _ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
+def ledger_objects(rows: LedgerStorage) -> Iterator[dict[str, object]]:
     """Yield an export object for each row that the format has, in the format's order."""
     for _, value in rows.scan(Table.RECORD):
         yield record_fields(decode_record(value))
@@ -205,7 +211,7 @@ def _message_fields(item: OutboxItem) -> dict[str, object]:
     return _pick_fields(item.command, _COMMAND) | fields
 
 
-def _entry_object(entry: Entry) -> dict[str, object]:
+def entry_object(entry: Entry) -> dict[str, object]:
     """Convert a log entry to its export object."""
     batch = decode_batch(entry.payload) if entry.payload else None
     commands = batch.commands if batch else ()

@@ -11,6 +11,7 @@ from deploy.acquirer.storage import (
     BOOKS_FILE,
     BooksError,
     BooksFile,
+    find_end,
     iterate_entries,
     write_daily_file,
 )
@@ -34,6 +35,17 @@ def append(folder, *entries):
     with closing(BooksFile(folder, restored.append)) as books:
         books.append(entries)
     return restored
+
+
+@pytest.mark.parametrize("torn", [b"", b"0123abcd {"])
+def test_entries_after_an_earlier_end_are_read_without_those_before_it(tmp_path, torn):
+    append(tmp_path, *[SALE] * 1000)
+    path = tmp_path / BOOKS_FILE
+    path.write_bytes(path.read_bytes() + torn)
+    end = find_end(tmp_path)
+    append(tmp_path, REFUND)
+    path.write_bytes(b"x" * end + path.read_bytes()[end:])
+    assert list(iterate_entries(tmp_path, end)) == [REFUND]
 
 
 def test_books_of_format_1_are_read(tmp_path):

@@ -66,7 +66,7 @@ async def test_bad_orders_and_ranges_are_refused_and_change_nothing(tmp_path):
         for order in (Order(35, calendar=Calendar(20261301)), Order(35, 20200230)):
             assert "does not exist" in (await retain(control, order)).refused
         assert not await read(control, "horizon")
-        for table in ("", "balance", "payments"):
+        for table in ("", "registry", "payments"):
             assert "must be one of" in (await refused(read(control, table))).message
         assert "NUL" in (await refused(read(control, "record", "\0"))).message
 
