@@ -228,7 +228,8 @@ def test_drill_whose_operation_lacks_active_is_refused_before_any_payment(shop, 
     assert done.returncode in (2, 3)
     assert "operation rollback" in done.stderr
     assert 'active="' in done.stderr
-    assert (shop.bookings(), (shop.folder / "moved").exists()) == ({}, False)
+    assert not (shop.folder / "book").exists()
+    assert not (shop.folder / "moved").exists()
 
 
 @pytest.mark.soak

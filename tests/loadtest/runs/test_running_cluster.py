@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from coordinator.tls.identity import Role
 from deploy.clusters import ClusterError
@@ -23,6 +24,7 @@ from loadtest.runs import aged_ledger, collect
 from node.postgres.snapshot import Snapshot
 from tests.loadtest.load.test_load_real import LIGHT, other_traffic, verified_load, write_topology
 from tests.ports import free_port
+from tests.waiting import until
 
 pytestmark = pytest.mark.soak
 EARLIER_PAYMENTS = 20_000
@@ -111,6 +113,17 @@ def test_acquirers_books_and_database_servers_are_checked_without_a_follower(tmp
         cluster.kill([min({"a1", "a2"} - {leader_of(cluster.statuses()).node})])
         evidence = load_and_gather(cluster, tmp_path / "run", collect.attach(cluster))
     assert any(each.entries for each in evidence.acquirers) == bool(cluster.topology.acquirers)
+
+
+def test_run_whose_start_was_pruned_from_the_log_is_checked_with_the_rest(tmp_path):
+    topology = find("one-site-3node")
+    limits = replace(topology.limits, log_keep_entries=16, entries_in_memory=16)
+    with started(tmp_path, replace(topology, limits=limits)) as cluster:
+        start = collect.attach(cluster)
+        with other_traffic(cluster.topology, tmp_path):
+            until(lambda: all(e and e.prune_index > start for e in cluster.statuses().values()))
+            evidence = load_and_gather(cluster, tmp_path / "run", start)
+    assert all(each.meta.prune_index > start and each.entries for each in evidence.ledgers)
 
 
 @pytest.fixture(scope="module")
