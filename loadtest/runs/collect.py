@@ -19,6 +19,7 @@ from typing import Final, Self
 
 import msgspec
 
+from coordinator.tls.connections import CertificateError
 from deploy.acquirer.storage import BooksError
 from deploy.clusters import ClusterError
 from deploy.clusters.directory import directory
@@ -57,7 +58,7 @@ _STILL_S: Final = 15.0
 _DATABASE_FAILOVER_S: Final = 60.0
 _ATTACH_S: Final = 5.0
 _ACCESS_ADVICE: Final = (
-    ". The check needs the operator's certificate, and the control port of every in-sync node; "
+    "The check needs the operator's certificate, and the control port of every in-sync node; "
     "see `kessai status`"
 )
 
@@ -122,19 +123,20 @@ def attach(cluster: Cluster) -> Start:
 
     A node that has just stopped gets the time to leave the in-sync set. Raises `ClusterError`.
     """
+    refusal = f"no payment was sent, as the ledger of {cluster.topology.cluster} cannot be checked"
     began_ms = cluster.now_ms()
     while True:
-        statuses = cluster.statuses()
+        try:
+            statuses = cluster.statuses()
+        except CertificateError as problem:
+            raise ClusterError(f"{refusal}: {problem}. {_ACCESS_ADVICE}") from problem
         try:
             return _find_start(cluster, statuses)
         except (BooksError, ClusterError, DatabaseError) as problem:
             within_s = _STILL_S if any(statuses.values()) else _ATTACH_S
             if cluster.now_ms() - began_ms >= 1000 * within_s:
-                advice = _ACCESS_ADVICE if isinstance(problem, ClusterError) else ""
-                raise ClusterError(
-                    f"no payment was sent, because the ledger of {cluster.topology.cluster} "
-                    f"cannot be checked: {problem}{advice}"
-                ) from problem
+                advice = f". {_ACCESS_ADVICE}" if isinstance(problem, ClusterError) else ""
+                raise ClusterError(f"{refusal}: {problem}{advice}") from problem
         cluster.sleep(0.25)
 
 

@@ -80,7 +80,7 @@ class TradingDay:
 
     def export(self):
         rows = [{"kind": "meta", "node": "a1", "index": self.ledger.index}]
-        rows += export._ledger_objects(self.ledger.storage)
+        rows += export.ledger_objects(self.ledger.storage)
         return [json.dumps(each) for each in (*rows, {"kind": "end", "lines": len(rows)})]
 
     def rows(self):

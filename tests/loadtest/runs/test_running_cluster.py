@@ -1,9 +1,11 @@
 """`kessai load` checks a running cluster without reading its ledger, or refuses it beforehand."""
 
 import datetime
+import subprocess
 from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -13,6 +15,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.directory import directory
 from deploy.clusters.node_client import Control, leader_of
 from deploy.local.open import Kind, opened
+from deploy.state import PROJECT
 from deploy.topology import Endpoint, Topology, find
 from loadtest.checkers import Verdict, run_checkers
 from loadtest.client.request import JST, date_of
@@ -22,6 +25,7 @@ from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan
 from loadtest.runs import aged_ledger, collect
 from node.postgres.snapshot import Snapshot
+from tests.loadtest.load.test_load import load_command
 from tests.loadtest.load.test_load_real import LIGHT, other_traffic, verified_load, write_topology
 from tests.ports import free_port
 from tests.waiting import until
@@ -151,3 +155,17 @@ def test_cluster_that_cannot_be_read_is_refused_with_the_cause(cluster, monkeypa
     cause = {"one port": f"{follower} is in sync", "all ports": closed}.get(obstacle, "operator")
     with pytest.raises(ClusterError, match=cause):
         collect.attach(cluster)
+
+
+def test_load_without_the_operators_certificate_is_refused_before_any_payment(tmp_path):
+    with started(tmp_path, find("one-site-3node")) as cluster:
+        operator = Path(cluster.topology.certificate(Role.OPERATOR))
+        away = operator.rename(tmp_path / "away")
+        target = SimpleNamespace(topology=str(tmp_path / "topology.toml"), home=tmp_path)
+        command = load_command(target, "--verify", *LIGHT, "--duration=1")
+        done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=False)
+        away.rename(operator)
+        assert leader_of(cluster.statuses()).settled == 0
+    assert done.returncode == 2
+    assert str(operator) in done.stderr
+    assert "operator's certificate" in done.stderr
