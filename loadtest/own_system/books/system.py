@@ -165,8 +165,8 @@ class OwnSystem:
 
     def mark_rows_as_earlier(self) -> None:
         """Take the latest list's strangers for rows that were there before any payment is sent."""
-        assert self._latest_list is not None
-        self.earlier_names = self.earlier_names.union(self._latest_list.strangers)
+        if latest := self._latest_list:
+            self.earlier_names = self.earlier_names.union(latest.strangers)
         self._earlier_rows = self._count_strangers()
 
     @jobs.sharing_start_up()
