@@ -77,9 +77,9 @@ def _require_known_rows(listing: Listing, *, is_about_sales: bool) -> None:
         )
     if listing.unknown_charges:
         raise ChargesNotListed(
-            f"charges has gained {listing.unknown_charges:,} rows that name none of the payments, "
-            "but have their amounts, and so may be second charges; store payment.id with each "
-            "booking, and list only the ids that start with the prefix"
+            f"charges has gained rows without a payment of this run ({listing.unknown_charges:,}), "
+            "which may be second charges; store payment.id with each booking, and list only the "
+            "ids that start with the prefix, or else leave out other clients' rows"
         )
 
 

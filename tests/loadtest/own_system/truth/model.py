@@ -18,6 +18,7 @@ _RACE_S = 0.005
 _HELD_S = 0.5  # the messages that a consumer holds when it dies
 _LEASES = 3
 _PAGE = 100
+_EARLIER_ROWS = [("ch_yesterday", 500), ("ch_yesterday", -500)]
 _SIGNS = {"pay": 1, "capture": 1, "refund": -1, "authorise": 0}
 
 
@@ -348,7 +349,8 @@ class Model:
         if self.has("lists the oldest page"):
             rows = rows[:_PAGE]
         by_reference = self.has("a list of references")
-        return [(row.reference if by_reference else row.id, row.amount) for row in rows]
+        listed = [(row.reference if by_reference else row.id, row.amount) for row in rows]
+        return _EARLIER_ROWS + listed if by_reference else listed
 
     def _look_up(self, id_, is_first):
         if is_first and id_[:5] == self.prefix:
@@ -434,7 +436,15 @@ class Model:
     def _repair(self):
         return self._note_command("repair")
 
+    def _serves_new(self):
+        return int("cutover" not in self._commands_s or "rollback" in self._commands_s)
+
+    def _serves_old(self):
+        return int(not self._serves_new())
+
     def _cutover(self):
+        if self.has("has a cutover that does nothing"):
+            return 0
         for payment in self.payments.values():
             if payment.method == "refund" and self.has("leaves the keys of refunds behind"):
                 payment.keys.clear()
