@@ -116,7 +116,7 @@ class ClusterTarget:
     def __init__(self, topology: Topology, allow_real_acquirers: bool) -> None:
         self._topology = topology
         self._allow_real_acquirers = allow_real_acquirers
-        self._start_index: int | None = None
+        self._start: collect.Start | None = None
         self._before = ClusterState(unknown="not observed")
 
     def accept(self, traffic: Traffic, sending: TrafficOptions) -> Traffic:
@@ -137,7 +137,7 @@ class ClusterTarget:
         wait_s = _START_UP_S if criteria.thresholds.require_healthy else 0.0
         self._before = observe(self._open(), wait_s)
         try:
-            self._start_index = collect.attach(self._open()) if criteria.verify else None
+            self._start = collect.attach(self._open()) if criteria.verify else None
         except (CertificateError, ClusterError) as problem:
             raise InputError(f"{problem}. {_WITHOUT_CHECK}") from problem
         return plan
@@ -168,8 +168,8 @@ class ClusterTarget:
             write_json(folder / CLUSTER_EVENTS, events)
         if criteria.verify:
             log = EventLog(folder / EVENTS, reporter.log)
-            log.note("exporting and auditing the ledgers")
-            collect.gather(folder, self._open(), log, plan.seed, self._start_index)
+            log.note("reading this run's payments from the ledgers")
+            collect.gather(folder, self._open(), log, plan.seed, self._start)
         elif criteria.is_ramp:  # a living cluster can tell what saturation left open
             collect.resolve(folder, self._open().topology, plan.seed)
 

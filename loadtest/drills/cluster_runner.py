@@ -37,7 +37,7 @@ from loadtest.evidence.events import (
 )
 from loadtest.load.plan import LoadPlan
 from loadtest.runs.aged_ledger import AgedLedger, prepare
-from loadtest.runs.collect import gather
+from loadtest.runs.collect import Start, gather
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.watch import (
     ClusterObserver,
@@ -66,7 +66,7 @@ class KessaiDrillRunner(DrillRunner):
         self._nemesis = Nemesis(cluster, self._observer, self._log, run_options.seed)
         self._nodes = directory(cluster.topology)
         self._tag = ""  # only a ledger with earlier runs needs one
-        self._start_index: int | None = None
+        self._start: Start | None = None
         self._alerts: AlertWatch | None = None
         self._rounds = itertools.count(1)
         self._rehearsal: CutoverRehearsal | None = None
@@ -153,7 +153,7 @@ class KessaiDrillRunner(DrillRunner):
     def _collect_evidence(self) -> None:
         """Resolve unknown outcomes and export the ledgers into the evidence folder."""
         seed = self._run_options.seed
-        gather(self.folder, self._cluster, self._log, seed, self._start_index, self._aged)
+        gather(self.folder, self._cluster, self._log, seed, self._start, self._aged)
 
     def _tear_down(self) -> None:
         """Stop the cluster, and copy its logs into the evidence."""

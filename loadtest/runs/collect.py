@@ -12,10 +12,11 @@ which the run's own rows no longer change.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 import random
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
 import msgspec
 
@@ -63,21 +64,16 @@ _ACCESS_ADVICE: Final = (
 )
 
 
-class Start(int):
-    """The log index after which a run's entries begin, with what else marks that moment.
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The log `index` after which a run's entries begin, with what else marks that moment.
 
     `chain_hash` is that entry's, if there is a log. `books` has the size of each test acquirer's.
     """
 
-    chain_hash: bytes
-    books: Mapping[str, int]
-
-    def __new__(
-        cls, index: int, chain_hash: bytes = b"", books: Mapping[str, int] | None = None
-    ) -> Self:
-        start = super().__new__(cls, index)
-        start.chain_hash, start.books = chain_hash, books or {}
-        return start
+    index: int
+    chain_hash: bytes = b""
+    books: Mapping[str, int] = field(default_factory=dict)
 
 
 def resolve(folder: Path, topology: Topology, seed: int) -> int:
@@ -171,14 +167,13 @@ def gather(
     cluster: Cluster,
     log: EventLog,
     seed: int,
-    start: int | None = None,
+    start: Start | None = None,
     aged: AgedLedger | None = None,
 ) -> None:
     """After the load, retry the unanswered requests, and save the ledgers and books to `folder`.
 
     `start` is the result of `attach`, if used. `aged` is the ledger that was preloaded.
     """
-    assert start is None or isinstance(start, Start)
     if retried := resolve(folder, cluster.topology, seed):
         log.note("retried after the load", f"{retried} requests with an unknown outcome")
     await_empty_outboxes(cluster, log, is_idle=start is None)
@@ -213,7 +208,7 @@ def take_ledgers(
 def _plan_run_export(folder: Path, start: Start, end_index: int) -> tuple[LineFilter, RunExport]:
     """Return the filter that drops other clients' rows from an export, and how to read that."""
     history = history_file.scan(folder)
-    first = Entry(int(start), 0, b"", start.chain_hash)
+    first = Entry(start.index, 0, b"", start.chain_hash)
     scope = RunScope.of(history, first.index, end_index)
     return scope.filter, RunExport(RunKeys.of(history), first, end_index)
 

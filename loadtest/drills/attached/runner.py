@@ -75,7 +75,7 @@ class AttachedDrillRunner(KessaiDrillRunner):
         (self.folder / record.CLOCK_OFFSETS).write_bytes(offsets_ms)
         for name in record.logged_processes(hosts.topology):
             self._log_offsets[name] = len(hosts.read_log(name))
-        self._start_index = collect.attach(hosts)
+        self._start = collect.attach(hosts)
         self._unrepaired = True
 
     def _begin_step(self, current: CurrentStep) -> None:

@@ -139,7 +139,7 @@ def cluster(tmp_path_factory):
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("obstacle", ["one port", "all ports", "certificate"])
 def test_cluster_that_cannot_be_read_is_refused_with_the_cause(cluster, monkeypatch, obstacle):
-    assert collect.attach(cluster) > 0
+    assert collect.attach(cluster).index > 0
     endpoints = cluster.topology.control_endpoints
     follower = min(endpoints.keys() - {leader_of(cluster.statuses()).node})
     closed = f"127.0.0.1:{free_port()}"
