@@ -25,6 +25,8 @@ from deploy.operations.last_site import LastSiteTakeover
 from deploy.operations.site_rejoin import SiteRejoin
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
+from loadtest.drills.faults.machine import SlowDisk
+from loadtest.drills.faults.network import Lossy, LossyNode, LossySwitch, Slow
 from loadtest.evidence.events import CutoverStepDone, EventLog, OperatorCommand
 from loadtest.load.replay.script import SETUP_PREFIX
 from loadtest.runs.watch import ClusterObserver
@@ -44,12 +46,16 @@ _PROGRESS_POLLS: Final = 2
 _RESYNC_TIMEOUT_S: Final = 15.0
 """How long to wait for a reinitialised node to get in sync before starting on the next."""
 
+_DEGRADING_FAULTS: Final = (Lossy, LossyNode, LossySwitch, Slow, SlowDisk)
+"""Under these faults a site goes on approving payments, even while its status checks time out."""
+
 
 class OperatorPolicy(enum.StrEnum):
     """What the operator does when payments have stopped.
 
     `RUNBOOK` fails over only where failover is manual. `FAIL_OVER` does so on any topology whose
-    standby can serve alone, and powers off an active site that cannot be fenced.
+    standby can serve alone, and powers off an active site that cannot be fenced. Neither forces a
+    failover away from a site that still serves.
     """
 
     RUNBOOK = "runbook"
@@ -136,7 +142,7 @@ class ScriptedOperator:
             way = recovery_path(self._topology, done, policy)
             self._note(f"payments have stopped; {way}")
             if way is RecoveryPath.MANUAL:
-                self._fail_over(began_ms + self._topology.operators.decide_s * 1000)
+                self._fail_over(began_ms + self._topology.operators.decide_s * 1000, done)
             elif postgres := self._topology.postgres:
                 # An earlier repair would end the outage before the leader key could expire.
                 self._makes_progress(began_ms + 2 * postgres.patroni.ttl_s * 1000)
@@ -161,7 +167,7 @@ class ScriptedOperator:
             before = now
             self._cluster.sleep(_POLL_INTERVAL_S)
 
-    def _fail_over(self, decided_ms: float) -> None:
+    def _fail_over(self, decided_ms: float, done: Sequence[Fault]) -> None:
         """Wait until `decided_ms`; if payments are still stopped, fail over to the standby site."""
         if self._makes_progress(decided_ms):
             self._note("payments resumed before the manual failover")
@@ -175,11 +181,26 @@ class ScriptedOperator:
             if loss and not self._allow_data_loss:
                 self._note("a failover would lose data, so waiting for the repair")
                 return
+            if loss and self._may_still_serve(to, done):
+                self._note("the active site still serves, so waiting for the repair")
+                return
             option = " --allow-data-loss" if loss else ""
             self._log.add(OperatorCommand(f"kessai site switch --to {to}{option}"))
             self._note(self.promote(to) if loss else self.switch(to))
         except (SwitchRefused, EtcdRequestError, ControlError) as problem:
             self._note(f"the standby cannot take over: {problem}")
+
+    def _may_still_serve(self, standby: str, done: Sequence[Fault]) -> bool:
+        """Whether the active site may be approving payments that a forced failover would discard.
+
+        The runbooks then say to repair the fault (docs/operations/network-fault.md).
+        """
+        active = next(site.name for site in self._topology.sites if site.name != standby)
+        if self.is_off(active):
+            return False
+        if done and isinstance(done[-1], _DEGRADING_FAULTS):
+            return True
+        return self._observer.leader() is not None
 
     def _can_serve_alone(self, site: str) -> bool:
         """Whether enough of a site's nodes respond to commit payments without the other site."""

@@ -22,8 +22,9 @@ from loadtest.drills.control.operators import (
     recovery_path,
 )
 from loadtest.drills.faults import Fault
-from loadtest.drills.faults.network import Lossy, SwitchDown
-from loadtest.drills.faults.process import Kill
+from loadtest.drills.faults.machine import SlowDisk
+from loadtest.drills.faults.network import Lossy, LossySwitch, SwitchDown
+from loadtest.drills.faults.process import Kill, Pause
 from loadtest.evidence.events import EventLog, sentence
 from loadtest.runs.watch import ClusterObserver
 from tests.loadtest.fake_cluster import FakeCluster, leader
@@ -133,8 +134,42 @@ def test_scripted_operator_takes_no_action_while_payments_settle() -> None:
 
 
 @pytest.mark.parametrize("counts", [(10,), (10, 20, 20), (20, 10, 30, 30)])
-def test_operator_fails_over_if_payments_stop_settling(counts: tuple[int, ...]) -> None:
-    assert TAKEOVER in run_operator(*settled(*counts))[1]
+def test_operator_forces_no_failover_while_a_leader_serves(counts: tuple[int, ...]) -> None:
+    notes = run_operator(*settled(*counts))[1]
+    assert "payments have stopped" in notes[0]
+    assert TAKEOVER not in notes
+
+
+@pytest.mark.parametrize("policy", [OperatorPolicy.RUNBOOK, OperatorPolicy.FAIL_OVER])
+@pytest.mark.parametrize(
+    ("fault", "running", "is_forced"),
+    [
+        (LossySwitch("switch-1", 0.4), ("a1", "a2"), False),
+        (Lossy("between-sites", 0.5), ("a1", "a2"), False),
+        (SlowDisk("active-site", 100), ("a1", "a2"), False),
+        (Lossy("between-sites", 0.5), (), True),
+        (Pause("active-site"), ("a1", "a2"), True),
+        (SwitchDown("switch-1"), ("a1", "a2"), True),
+    ],
+)
+def test_operator_forces_a_failover_from_a_lost_site_but_not_from_a_degraded_one(
+    policy, fault, running, is_forced
+):
+    topology = msgspec.structs.replace(LEGACY, operators=Operators(decide_s=0))
+    cluster, log = FakeCluster(None, topology=topology), EventLog()
+    cluster.up = running
+    operator = StubOperator(cluster, ClusterObserver(cluster, log), log, Path("nowhere"))
+    operator.act(2.0, (Kill("b1"), fault), policy)
+    assert (TAKEOVER in map(sentence, log.events)) is is_forced
+
+
+def test_operator_leaves_a_degraded_site_if_the_standby_is_in_sync(monkeypatch):
+    monkeypatch.setattr(ScriptedOperator, "needs_forced_failover", lambda *_: False)
+    monkeypatch.setattr(operators, "site_switch", Mock())
+    cluster, log = FakeCluster(None, topology=MANUAL), EventLog()
+    operator = ScriptedOperator(cluster, ClusterObserver(cluster, log), log, Path("nowhere"))
+    operator.act(2.0, (LossySwitch("switch-1", 0.4),))
+    assert "operator command: kessai site switch --to b" in map(sentence, log.events)
 
 
 def test_operator_fails_over_to_the_standby_with_one_command() -> None:
