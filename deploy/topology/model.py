@@ -209,8 +209,8 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rtt_ms: Annotated[float, msgspec.Meta(ge=0, le=1000)] = 0.0
     """Round-trip time between the two sites. A much slower link raises
     [`link-slow`](operations/network-fault.md). Drills, `capacity`, `compare` and `review` emulate
-    it in network namespaces; `up`, `bench` and real hosts do not. Links to the witness and the
-    terminals have no delay."""
+    it in network namespaces; `up`, `bench` and real hosts do not. After `up`, `load` therefore
+    refuses a ramp or a latency limit. Links to the witness and the terminals have no delay."""
     external_etcd: ExternalEtcd | None = None
     postgres: Postgres | None = None
     rebuild: Rebuild = Rebuild()

@@ -55,6 +55,7 @@ from loadtest.runs import collect
 from loadtest.runs.acquirer_evidence import save_acquirers
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.seal import EVENTS, write_json
+from loadtest.verdicts.metrics import LATENCIES, SHARED_LIMITS
 
 _Log = Callable[[str], None]
 _CLUSTER_OPTIONS: Final = {
@@ -98,6 +99,8 @@ def choose_target(
             raise click.UsageError(
                 f"--limit {limits.about_acquirers[0]}: the cluster has no acquirer"
             )
+        if _limits_latency(limits):
+            _require_round_trip(topology)
         return ClusterTarget(topology, allow_real_acquirers)
     refuse_options(_CLUSTER_OPTIONS, NEEDS_CLUSTER)
     remedy = "a decline counts as a refusal, so use --max-refused-percent"
@@ -106,6 +109,22 @@ def choose_target(
         if getattr(limits, name) is not None:
             raise click.UsageError(f"--limit {name} {NEEDS_CLUSTER}")
     return SystemTarget(system, connections)
+
+
+def _limits_latency(limits: Thresholds) -> bool:
+    """Whether any of the limits is on the latency of some requests."""
+    by_type = (SHARED_LIMITS[name] for named in (limits.by_type or {}).values() for name in named)
+    others = (limits.steady_p50_ms, limits.acquirer_p99_ms)
+    return any(each in LATENCIES for each in (*limits.given_limits, *by_type)) or any(others)
+
+
+def _require_round_trip(topology: Topology) -> None:
+    """Refuse a cluster on loopback whose topology puts its sites apart."""
+    if topology.rtt_ms and started.is_local(topology, started.CLUSTERS):
+        raise click.UsageError(
+            f"this local cluster lacks its topology's rtt_ms of {topology.rtt_ms:g}, so it cannot "
+            "meet a latency limit; use `kessai drill run` or `kessai capacity`, which emulate it"
+        )
 
 
 class ClusterTarget:
@@ -128,6 +147,7 @@ class ClusterTarget:
         topology = self._topology
         plan = msgspec.structs.replace(plan, nodes=reachable_nodes(topology))
         if criteria.is_ramp:
+            _require_round_trip(topology)  # every step has a limit on latency
             warn_if_busy(self._open())
         ledgers = len(topology.nodes) if criteria.verify else 0
         folder = Path(plan.history).parent
