@@ -18,6 +18,7 @@ from deploy.inputs.values import InputError, closest, parse_amount, quote
 
 DEFAULTS: Final = Path(__file__).with_name("assumptions.toml")
 YEAR_S: Final = 365.25 * 86_400
+MEAN_RATE: Final = "traffic.payments_per_s"
 MISSING_SHARE: Final = "reduced_service.share"
 NETWORK_FAILOVER: Final = "operators.network_failures"
 """The one input that is a yes (1) or a no (0). It comes from the topology."""
@@ -296,6 +297,7 @@ class Assumptions(_File, frozen=True):
                 table = schema.convert_readable(merged, type(current))
             with problems.catching():
                 _check_time_down(table, prefix + name)
+                _check_mean_rate(table, prefix + name, self.targets.peak_per_s)
         problems.raise_if_any()
         return msgspec.structs.replace(self, **changed, sources=sources)
 
@@ -309,8 +311,21 @@ def _check_time_down(table: _AssumptionTable | None, key: str) -> None:
         )
 
 
+def _check_mean_rate(table: _AssumptionTable | None, key: str, peak_per_s: float | None) -> None:
+    """Raise `InputError` if a mean rate of payments is above the centre's peak."""
+    if isinstance(table, _Traffic) and peak_per_s and table.payments_per_s > peak_per_s:
+        raise schema.InvalidKeyError(
+            f"{key}.payments_per_s: a mean of {table.payments_per_s:g} is above "
+            f"targets.peak_per_s, which is {peak_per_s:g}",
+            f"{key}.payments_per_s",
+        )
+
+
 def load_assumptions(path: Path | None = None) -> Assumptions:
-    """The built-in assumptions, overridden by the file at `path`. Raises `InputError`."""
+    """The built-in assumptions, overridden by the file at `path`. Raises `InputError`.
+
+    The built-in mean rate of payments is lowered to the file's peak, if that is below it.
+    """
     defaults = files.read_toml(DEFAULTS)
     with files.checking_toml(path) if path else nullcontext(dict[str, Any]()) as given:
         if path and not given:
@@ -328,6 +343,9 @@ def load_assumptions(path: Path | None = None) -> Assumptions:
             overrides = given["topology"].items()
             valid["topology"] = {name: each for name, each in overrides if isinstance(each, dict)}
         checked = schema.convert(valid, _File)
+        if (peak_per_s := checked.targets.peak_per_s) is not None:
+            traffic = _Traffic(min(checked.traffic.payments_per_s, peak_per_s))
+            checked = msgspec.structs.replace(checked, traffic=traffic)
         tables = {name: table for name, table in given.items() if name in _OVERRIDABLE}
         assumptions = Assumptions(**msgspec.structs.asdict(checked))
         with problems.catching():

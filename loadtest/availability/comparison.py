@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import PurePath
 from typing import Final
 
 from msgspec.structs import replace
 
-from deploy.inputs.values import did_you_mean
+from deploy.inputs.values import InputError, did_you_mean
 from deploy.topology import Topology, inherit_defaults
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.measurements import MeasuredTopology, Measurement
@@ -102,15 +102,15 @@ def assumptions_with_old_servers(
     )
 
 
-def unused_overrides(
-    subjects: Sequence[MeasuredTopology], assumptions: Assumptions
-) -> Iterator[str]:
-    """Yield a warning for each `[topology.NAME]` table that matches no estimated topology."""
+def check_topology_names(subjects: Sequence[MeasuredTopology], assumptions: Assumptions) -> None:
+    """Raise `InputError` if a `[topology.NAME]` table matches none of these topologies."""
     known = sorted({name for each in subjects for name in _topology_aliases(each) if name})
     for name in assumptions.topology:
         if name not in known:
-            hint = did_you_mean(name, known)
-            yield f"the assumptions for topology {name!r} were not used: it is not estimated{hint}"
+            raise InputError(
+                f"[topology.{name}] names no topology of this comparison; correct the name, add "
+                f"that topology to the command, or delete its tables{did_you_mean(name, known)}"
+            )
 
 
 def _topology_aliases(subject: MeasuredTopology) -> tuple[str, ...]:

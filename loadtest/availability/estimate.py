@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
@@ -14,6 +15,7 @@ import numpy as np
 
 from deploy.topology import Topology
 from loadtest.availability.assumptions import (
+    MEAN_RATE,
     MISSING_SHARE,
     NETWORK_FAILOVER,
     YEAR_S,
@@ -175,8 +177,14 @@ def estimate(
         return result
     variations = model.vary(values)
     reversals = [_reverse_network_failover(rules, values)] if NETWORK_FAILOVER in inputs else []
+    peak_per_s = assumptions.targets.peak_per_s or math.inf
+    possible = [
+        each
+        for each in variations
+        if each.input != MEAN_RATE or each.factor * values[MEAN_RATE] <= peak_per_s
+    ]
     return msgspec.structs.replace(
-        result, sensitivity=_rank(variations), variations=variations, reversals=reversals
+        result, sensitivity=_rank(variations), variations=possible, reversals=reversals
     )
 
 
@@ -280,7 +288,7 @@ class Model:
     def lost_payments(self, counts: Vector, values: Values) -> float:
         """Return the expected number of approved payments lost per year by failover or restore."""
         losses, lags_s = self._losses_per_transition(counts, values)
-        return float(losses @ lags_s) * values["traffic.payments_per_s"]
+        return float(losses @ lags_s) * values[MEAN_RATE]
 
     def loss_events(self, counts: Vector, values: Values) -> float:
         """Incidents per year that lose any approved payment."""

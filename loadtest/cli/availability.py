@@ -31,8 +31,8 @@ from loadtest.availability.comparison import (
     OLD_SERVERS,
     assumptions_for,
     assumptions_with_old_servers,
+    check_topology_names,
     majority_alternative,
-    unused_overrides,
     with_nearest_measurements,
 )
 from loadtest.availability.measurements import SHIPPED, MeasuredTopology, load_measurements
@@ -88,6 +88,7 @@ def availability(
         assumptions = load_assumptions(file)
         stored = load_measurements(results)
         chosen = [_select(name, stored, rtt_ms) for name in names or _reviewed_names(stored)]
+        check_topology_names([*chosen, *stored], assumptions)
         rates = [_rates_for(each, assumptions, stored) for each in chosen]
         estimates = [
             estimate(each.name, each.topology, its_rates, each.measured)
@@ -111,11 +112,7 @@ def availability(
     else:
         lines.append("--details shows lost payments, the causes, and the inputs that matter most.")
     print_result(as_json, {"format": 1, "estimates": estimates}, *lines)
-    unused = [
-        *unused_overrides([*chosen, *stored], assumptions),
-        *_unused_tables(file, assumptions),
-    ]
-    for warning in unused:
+    for warning in _unused_tables(file, assumptions):
         click.echo(f"warning: {warning}", err=True)
 
 

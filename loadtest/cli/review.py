@@ -27,7 +27,6 @@ from deploy.inputs import values
 from deploy.local.open import Kind, enter
 from deploy.state import PROJECT
 from loadtest.availability.assumptions import Assumptions, load_assumptions
-from loadtest.availability.comparison import unused_overrides
 from loadtest.availability.measurements import (
     FILE_NAME,
     SHIPPED,
@@ -95,8 +94,8 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
 @click.option(
     "--rtt-ms",
     type=params.Duration("ms", max=1000),
-    help="Round-trip time between the sites. Default: each topology's rtt_ms, or with "
-    "--published the measured one.",
+    help="Round-trip time between the sites. Default: each topology's rtt_ms; with --published, "
+    "a TOPOLOGY's applies to all, or else the measured one.",
 )
 @click.option(
     "--quick/--full",
@@ -175,6 +174,8 @@ def review(
     3: could not start; 130: interrupted.
     """
     require("review")
+    from loadtest.review.modelled import check_overrides  # it needs the extra
+
     try:
         assumed, store = load_assumptions(assumptions), ReviewStore(out)
         if use_published:
@@ -184,6 +185,7 @@ def review(
             _, sizes = published.load(published.SIZES)
             added = settings["topologies"], settings["nodes"] or ()
             results = combine(published.load(), own, settings["rtt_ms"], *added, further=sizes)
+            check_overrides(results, assumed)
             out.mkdir(parents=True, exist_ok=True)
         else:
             if no_run and not store.runs:
@@ -193,6 +195,7 @@ def review(
                 )
             store.plan = _apply_options_to_plan(store.plan, **settings)
             _check_selection(store.plan, write)
+            check_overrides(summarise(store.plan, ()), assumed)
             interrupted = not no_run and not _run(store, as_json)
             results = summarise(store.plan, store.runs)
             save_measurements(out / FILE_NAME, measurements(results))
@@ -279,11 +282,9 @@ def _report(
     results: Review, assumed: Assumptions, store: ReviewStore, *, show: bool, as_json: bool
 ) -> None:
     """Write the review's HTML and JSON, and print its decision, or with `--verbose` all of it."""
-    from loadtest.review import choice_file, modelled, page, terminal  # they need the extra
+    from loadtest.review import choice_file, page, terminal  # they need the extra
 
     folder = store.folder
-    for warning in unused_overrides(modelled.subjects(results), assumed):
-        click.echo(f"warning: {warning}", err=True)
     estimates, decision = page.write(results, assumed, folder)
     html, document = folder / page.PAGE, folder / page.DOCUMENT
     if show and as_json:

@@ -15,7 +15,7 @@ from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.estimate import Estimate
 from loadtest.client.services import OFFERED
 from loadtest.drills.faults.machine import SlowDisk
-from loadtest.review import capacity, modelled, scenarios, third_node, words
+from loadtest.review import modelled, scenarios, third_node, words
 from loadtest.review.candidates import systems_without
 from loadtest.review.change_table import name_items
 from loadtest.review.combinations import AUTOMATIC_FAILOVER, SECOND_SWITCH, STANDBY, THIRD_NODE
@@ -28,7 +28,6 @@ from loadtest.review.summary import NOISE_MS, Benefit, Outcome, Review, benefit
 from loadtest.review.words import text
 from loadtest.review.worth import CostBenefit
 from loadtest.review.yearly_cells import format_time
-from loadtest.verdicts.server_size import PEAK_SHARE
 
 _NETWORK_FAILURES: Final = (scenarios.SWITCH, scenarios.LOSSY_SWITCH, scenarios.STANDBY)
 _SERVER_FAILURES: Final = tuple(
@@ -153,47 +152,6 @@ def _list_changes(findings: Findings) -> Iterator[str]:
     if left_out:
         titles = quote_titles([key for key in failures if key in left_out])
         yield f"A total below {len(failures)} lacks a run of {titles}."
-
-
-def size_servers(findings: Findings, peaks_per_s: Sequence[float]) -> list[str]:
-    """Say how many cores each server of both designs needs for each of these peaks."""
-    renewal = findings.renewal
-    designs = {"the new design": renewal.new, "the old design": renewal.other}
-    sentences, largest = [], 0.0
-    for peak in peaks_per_s:
-        sizes = []
-        for called, system in designs.items():
-            if system and (cores := system.estimate_cores(peak)):
-                sizes.append(f"{capacity.format_size(system, cores).en} in {called}")
-                largest = max(largest, cores)
-        if sizes:
-            sentences.append(f"For {peak:,.0f} requests/s, each server needs {_list(sizes)}.")
-    if not sentences:
-        return ["The size of a server has not been measured."]
-    if largest > 1:
-        sentences.append(
-            "A leader can use little more than one core, so a larger size needs a faster processor."
-        )
-    else:
-        sentences.append(
-            "A leader can use little more than one core, and each size is within that."
-        )
-    if renewal.other and capacity.doubt_difference(renewal.new, renewal.other):
-        sentences.append(
-            "These sizes do not show that either design needs less, because no difference in "
-            "[capacity](#without-a-failure) was shown."
-        )
-    label = renewal.label(scenarios.CAPACITY.name, renewal.new, renewal.other)
-    method = [
-        f"The sizes are extrapolated from the worst run{label}, so that the peak uses "
-        f"{PEAK_SHARE:.0%} of them. They are in cores of the test machine's processor.",
-        "An idle server uses CPU time too, so a size is not proportional to the rate.",
-        "A size covers the settlement server's process alone, with every server running. Add cores "
-        "for the operating system, etcd and a coordinator.",
-        "[`kessai capacity`](capacity.md) gives the size on your processor, also after the loss "
-        "of a node or a site.",
-    ]
-    return _join(sentences, method)
 
 
 def judge_servers(findings: Findings) -> list[str]:

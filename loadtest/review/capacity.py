@@ -28,11 +28,6 @@ def format_figure(system: System, unit: str = "per_s") -> BilingualText:
     return text("at_least", rate) if system.capacity_limits else rate
 
 
-def format_size(system: System, cores: float) -> BilingualText:
-    """Format the cores that each server needs. A lower bound on the capacity gives an upper one."""
-    return text("cores_at_most" if system.capacity_limits else "cores_about", cores)
-
-
 def list_bounds(systems: Iterable[System]) -> Iterator[BilingualText]:
     """Yield a sentence for each limit that left some of these systems with only a lower bound."""
     names_by_limit: dict[BilingualText, list[str]] = {}
@@ -63,7 +58,7 @@ def state_cost(
 
 def _judge_difference(new: System, old: System) -> BilingualText:
     """Return the clause that says what two capacities at the same share show."""
-    if doubt := doubt_difference(new, old):
+    if doubt := _doubt_difference(new, old):
         return doubt
     assert new.capacity
     assert old.capacity
@@ -71,7 +66,7 @@ def _judge_difference(new: System, old: System) -> BilingualText:
     return text("capacity_falls" if change < 0 else "capacity_rises", abs(change))
 
 
-def doubt_difference(one: System, other: System) -> BilingualText | None:
+def _doubt_difference(one: System, other: System) -> BilingualText | None:
     """Return the clause that says why two capacities show no difference, or None if they do."""
     ours, theirs = one.capacity, other.capacity
     if not ours or not theirs or one.capacity_limits or other.capacity_limits:

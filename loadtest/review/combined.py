@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from deploy.topology import Topology
+from deploy.topology import Topology, find
 from loadtest.availability.round_trip import added_downtime_ms, added_latency_ms, can_adjust
 from loadtest.review.borrowing import borrow, list_other_settings
 from loadtest.review.observations import Impact, Observation, Run, SteadyState
@@ -32,8 +32,9 @@ def combine(
     nodes: Sequence[int] = (),
     further: Sequence[Run] = (),
 ) -> Review:
-    """Summarise the published and the own plan and runs, at `rtt_ms` or the published round trip.
+    """Summarise the published and the own plan and runs, at one round trip between the sites.
 
+    That is `rtt_ms`, or else the one that the `unmeasured` topologies set, or else the published.
     The `unmeasured` topologies, given as built-in names or files, become columns of estimates, and
     so does the design with other numbers of `nodes`. These can also borrow the `further` runs.
     Raises `ReviewError` or `TopologyError`.
@@ -48,8 +49,10 @@ def combine(
     published_rtt_ms = plan.columns()[plan.design].rtt_ms
     # A published size or variant keeps the design's prices and rates, even if the user names it.
     derived = summarise(plan, ()).derived
+    if rtt_ms is None:
+        rtt_ms = _find_round_trip_ms(unmeasured) or published_rtt_ms
     # One own run is enough to replace a published figure.
-    plan = replace(plan, repeat=1, rtt_ms=published_rtt_ms if rtt_ms is None else rtt_ms)
+    plan = replace(plan, repeat=1, rtt_ms=rtt_ms)
     lent = [*published_runs, *(run for run in further if run.name not in plan.all_topologies())]
     planned = plan.further_runs()
     plan, added = _with_estimated_columns(plan, unmeasured, nodes)
@@ -105,6 +108,18 @@ def merge(published: Sequence[Run], own: Sequence[Run]) -> list[Run]:
     """Return the runs to publish after some scenarios were measured again."""
     kept = (run for run in _not_replaced(published, own) if run.observations)
     return [*kept, *own]
+
+
+def _find_round_trip_ms(sources: Sequence[str]) -> float | None:
+    """Return the round trip that these topologies set, if any. Raises `ReviewError` for several."""
+    by_source = {source: rtt_ms for source in sources if (rtt_ms := find(source).rtt_ms)}
+    if len(set(by_source.values())) > 1:
+        listed = ", ".join(f"{source} has {rtt_ms:g}" for source, rtt_ms in by_source.items())
+        raise ReviewError(
+            f"--published compares all designs at one round trip, but rtt_ms differs: {listed}; "
+            "review them one at a time, or choose one with --rtt-ms"
+        )
+    return next(iter(by_source.values()), None)
 
 
 def _with_estimated_columns(

@@ -6,10 +6,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial, reduce
 from typing import Final
 
-from deploy.bilingual import BilingualText, same
+from deploy.bilingual import BilingualText
 from loadtest.availability.estimate import Estimate
 from loadtest.evidence.ruling import Ruling
-from loadtest.reports.words import word
 from loadtest.review import capacity, third_node, words
 from loadtest.review.candidates import list_candidates
 from loadtest.review.completion import with_borrowed
@@ -112,8 +111,8 @@ def _doubts(decision: Decision) -> Iterator[BilingualText]:
     """Yield why the choice may not be the best one, or may not meet its targets."""
     if items := _list_open_prices(decision):
         yield text("open_without_prices", _name_prices(items))
-    if added := decision.find_loss_beyond_choice():
-        yield text("rpo_not_assured", words.listed([text(f"a_{change}") for change in added]))
+    if decision.needs_mean_rate:
+        yield text("open_without_rate")
 
 
 def _name_prices(items: Iterable[str]) -> BilingualText:
@@ -182,14 +181,7 @@ def _remaining_risks(review: Review, decision: Decision) -> Iterator[BilingualTe
 
 
 def _capacity(review: Review, decision: Decision) -> Iterator[BilingualText]:
-    """Yield the size of the servers for the peak, and what the whole renewal costs in capacity."""
-    subject = decision.candidates[decision.subject]
-    if subject.cores and (peak := decision.targets.peak_per_s):
-        system = with_borrowed(review, decision.subject, subject.topology)
-        called = text("choice_above") if decision.chosen else same(decision.subject)
-        yield text("size_for_peak", peak, called, capacity.format_size(system, subject.cores))
-        if subject.cores > 1 and not system.capacity_limits:
-            yield word("size_over_one_core")
+    """Yield what the whole renewal costs in capacity."""
     if decision.old_system:
         new, old = review.systems[review.design], with_borrowed(review, decision.old_system)
         if new.capacity and old.capacity:
@@ -228,7 +220,7 @@ def _conditions(
             format_gain(gain, decision.business.currency),
         )
     elif decision.largest_influence and not changing:
-        if decision.chosen and found and found.holds and not _list_open_prices(decision):
+        if decision.chosen and found and found.holds and not any(_doubts(decision)):
             yield text("holds")
         key = "saving_depends_on" if old else "downtime_depends_on"
         yield text(key, assumption(decision.largest_influence))

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from deploy.topology import Topology
-from loadtest.availability.assumptions import Assumptions, Business, Targets
+from loadtest.availability.assumptions import MEAN_RATE, Assumptions, Business, Targets
 from loadtest.availability.estimate import Estimate
 from loadtest.review.candidates import Candidate, find_candidates, list_candidates, systems_without
 from loadtest.review.changes import Change, assess_changes, change_targets
@@ -31,7 +31,7 @@ class Assessment:
     `worth` compares it with the old system, if there is one and this is another design.
     A partial renewal is the old system after its `purchases`. `borrowed` names, by scenario, the
     other topology whose runs it uses. Its yearly figures have no assumed failover time if it
-    `is_measured`. `cores` is the size of each server for the centre's peak.
+    `is_measured`. `cores` is always null: only `kessai capacity` gives a server's size.
     """
 
     targets: dict[str, TargetStatus]
@@ -47,7 +47,7 @@ class Assessment:
     topology: Topology
     borrowed: dict[str, str]
     is_measured: bool
-    cores: float | None
+    cores: None = None
 
     @property
     def status(self) -> TargetStatus:
@@ -80,6 +80,7 @@ class Decision:
 
     The `subject` is the chosen candidate with the fewest purchases, or else the design under
     review. `third_node` is what that change adds to the subject, at its own failure rates.
+    It `needs_mean_rate` if the centre gave none, and another possible one gives another choice.
     """
 
     targets: Targets
@@ -99,6 +100,7 @@ class Decision:
     single_failure_choice: Recommendation | None
     subject: str
     third_node: CostBenefit | None
+    needs_mean_rate: bool
 
     @property
     def candidates(self) -> dict[str, Assessment]:
@@ -154,22 +156,6 @@ class Decision:
         """List the items whose missing prices leave the choice between several candidates open."""
         costs = [self.candidates[name].cost for name in self.chosen]
         return list(dict.fromkeys(key for e in costs for key in subtract(e, costs[0]).unpriced))
-
-    def find_loss_beyond_choice(self) -> tuple[str, ...]:
-        """Return the fewest purchases that, added to the choice, missed its RPO; none if none did.
-
-        No purchase causes a loss, so the choice's own runs may have avoided it by chance.
-        """
-        ours = self.combinations.get(self.subject)
-        if not self.chosen or ours is None:
-            return ()
-        added = [
-            tuple(change for change in bought if change not in ours)
-            for name, bought in self.combinations.items()
-            if set(ours) < set(bought)
-            if self.candidates[name].targets.get("rpo") is TargetStatus.MISSED
-        ]
-        return min(added, key=len, default=())
 
     @property
     def is_cheapest(self) -> bool:
@@ -239,6 +225,7 @@ def decide(review: Review, estimates: Mapping[str, Estimate], assumptions: Assum
         single_failure_choice=for_single,
         subject=subject,
         third_node=third_node,
+        needs_mean_rate=_needs_mean_rate(review, candidates, assumptions, advice, for_single),
     )
 
 
@@ -265,6 +252,29 @@ def _choose(
     single = replace(targets, overlapping_failures=False)
     for_single = recommend(review, candidates, single, business, first_input)
     return recommendation, choice, for_single if for_single.designs else None
+
+
+def _needs_mean_rate(
+    review: Review,
+    candidates: Mapping[str, Candidate],
+    assumptions: Assumptions,
+    advice: Recommendation | None,
+    for_single: Recommendation | None,
+) -> bool:
+    """Whether the mean rate is assumed, and the advice differs at a rate of 0 or at the peak."""
+    targets, business = assumptions.targets, assumptions.business
+    if not (advice and business.lost_payment) or MEAN_RATE in assumptions.sources:
+        return False
+    if for_single:
+        targets = replace(targets, overlapping_failures=False)
+    assumed_per_s = assumptions.traffic.payments_per_s
+    for rate_per_s in (0, targets.peak_per_s or assumed_per_s):
+        # Losses are proportional to the rate, so scaling their price needs no new estimates.
+        price = round(business.lost_payment * rate_per_s / assumed_per_s)
+        other = recommend(review, candidates, targets, replace(business, lost_payment=price), "")
+        if other.designs != advice.designs:
+            return True
+    return False
 
 
 def find_purchases(
@@ -316,5 +326,4 @@ def _assess(
         topology=candidate.system.topology,
         borrowed=list_donors(review, candidate.system),
         is_measured=own.is_measured,
-        cores=candidate.system.estimate_cores(assumptions.targets.peak_per_s),
     )

@@ -12,7 +12,7 @@ from loadtest.availability.rules import Rules, rules_for
 from loadtest.availability.state import Fault, State
 from loadtest.drills.control.operators import OperatorPolicy, RecoveryPath, recovery_path
 from loadtest.reports.model import DowntimeEnd
-from loadtest.review.scenarios import Scenario
+from loadtest.review.scenarios import SCENARIOS, Scenario
 
 
 class Ending(NamedTuple):
@@ -41,6 +41,13 @@ def predict(rules: Rules, scenario: Scenario) -> Ending | None:
             if rules.switch(state, force=is_forced):
                 return Ending(DowntimeEnd.OPERATORS, is_forced)
     return Ending(DowntimeEnd.REPAIR)
+
+
+@lru_cache(maxsize=4096)
+def needs_force(topology: Topology, scenario: str) -> bool:
+    """Whether, by a topology's rules, the operator ends a failure with a forced failover."""
+    ending = predict(drill_rules(topology), SCENARIOS[scenario])
+    return ending is not None and ending.is_forced
 
 
 def model_recovers(rules: Rules, scenario: Scenario) -> bool:

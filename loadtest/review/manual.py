@@ -25,7 +25,6 @@ from loadtest.review.yearly import anchor
 
 PAGE: Final = PROJECT / "docs" / "results.md"
 CHART_NAME: Final = "downtime.svg"
-_PEAKS_PER_S: Final = (400, 1_500)
 _NOT_COVERED: Final = """\
 - **A defect or a wrong setting in both sites.** An identical standby has the same defect, so a \
 failover does not help. The yearly model only assumes how often that happens, and for how long.
@@ -88,7 +87,8 @@ def _format_answers(findings: Findings) -> list[str]:
         "## What the third node buys",
         *answers.judge_third_node(findings),
         "## How large a server must be",
-        *answers.size_servers(findings, _PEAKS_PER_S),
+        "That depends on your processor. [`kessai capacity`](capacity.md) measures it for your "
+        "peak, also after the loss of a node or a site.",
         "## What the new design does not survive",
         *answers.list_untolerated(findings),
         "Waiting for a lost site saves its payments only if it returns. If the witness is lost "

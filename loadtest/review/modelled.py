@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from deploy.inputs.values import InputError
 from deploy.topology import Topology
 from loadtest.availability import majority
 from loadtest.availability.assumptions import Assumptions
@@ -13,11 +14,12 @@ from loadtest.availability.comparison import (
     OLD_SERVERS,
     assumptions_for,
     assumptions_with_old_servers,
+    check_topology_names,
     majority_alternative,
 )
 from loadtest.availability.estimate import Estimate, estimate
 from loadtest.availability.measurements import MeasuredTopology
-from loadtest.review.candidates import find_old_system, systems_without
+from loadtest.review.candidates import find_old_system, list_designs, systems_without
 from loadtest.review.combinations import STANDBY
 from loadtest.review.summary import Review
 from loadtest.review.yearly import measurements
@@ -27,6 +29,18 @@ def subjects(review: Review) -> list[MeasuredTopology]:
     """Return the topologies to estimate downtime for: those measured, plus a majority quorum."""
     measured = measurements(review)
     return [*measured, majority_alternative(majority.DEFAULT_NAME, majority.layout(), measured)]
+
+
+def check_overrides(review: Review, assumptions: Assumptions) -> None:
+    """Raise `InputError` for a `[topology.NAME]` table that this review would not use."""
+    check_topology_names(subjects(review), assumptions)
+    designs = list_designs(review)
+    for name, tables in assumptions.topology.items():
+        if "prices" in tables and name not in designs:
+            raise InputError(
+                f"[topology.{name}.prices] would not be used, because only these designs have a "
+                f"price: {', '.join(designs)}"
+            )
 
 
 def estimates(review: Review, assumptions: Assumptions) -> dict[str, Estimate]:

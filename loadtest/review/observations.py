@@ -42,7 +42,6 @@ from loadtest.review.scenarios import CAPACITY, STEADY, Scenario
 from loadtest.runs.machine_load import MAX_IDLE_SHARE
 from loadtest.verdicts.checks import Status
 from loadtest.verdicts.metrics import Metric
-from loadtest.verdicts.server_size import round_up, scale_cores
 from loadtest.verdicts.undelayed import UndelayedRun
 
 MAX_LATENCY_BUSY_SHARE: Final = 0.5
@@ -108,13 +107,6 @@ class Capacity(msgspec.Struct, frozen=True, tag="capacity"):
             leader_cores=saturation.leader_cores,
             idle_cores=saturation.idle_cores,
         )
-
-    def estimate_cores(self, peak_per_s: float) -> float | None:
-        """Return the cores that a server needs for a peak; None for a result without a share."""
-        used_cores = self.leader_cores or self.node_cpu
-        if not used_cores:
-            return None
-        return round_up(scale_cores(used_cores, self.idle_cores or 0.0, peak_per_s / self.rate))
 
 
 class AcquirerImpact(msgspec.Struct, frozen=True):

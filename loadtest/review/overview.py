@@ -75,7 +75,6 @@ def designs(review: Review, estimates: Mapping[str, Estimate], decision: Decisio
     is_shown = {
         "p99": "p99" in targets or any(each.p99_ms for each in systems),
         "capacity": "capacity" in targets or review.capacity_node_cpu is not None,
-        "cores": any(each.cores for each in decision.candidates.values()),
         "reduced": is_reduced,
         "reduced_cost": is_reduced,
         "cost": any(each.cost.yearly_yen is not None for each in decision.designs.values()),
@@ -162,10 +161,6 @@ def _cells(review: Review, system: System, decision: Decision) -> dict[str, Cell
     for key in ("rto", "rpo", "rto_overlapping", "rpo_overlapping", "p99"):
         cells[key] = _figure_cell(review, system, key, figures[key])
     cells["capacity"] = _capacity_cell(review, system)
-    cells["cores"] = unmeasured_cell(system)
-    if cores := assessment.cores:
-        size = measured_cell(review, system, CAPACITY.name, capacity.format_size(system, cores))
-        cells["cores"] = replace(size, amount=Amount(cores, "cores"))
     yearly = {
         "availability": availability_cell(
             assessment.downtime_s, decision.targets.availability_percent

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -13,10 +12,7 @@ from loadtest.availability.assumptions import YEAR_S, Business, Targets
 from loadtest.review.candidates import Candidate
 from loadtest.review.ranges import SensitivityCase, YearlyFigures
 from loadtest.review.summary import Review
-from loadtest.review.targets import can_meet_availability, judge
-
-_RESPONSE: Final = "operator.response_s"
-"""The one assumption that affects more than the yearly figures: it is part of a manual RTO."""
+from loadtest.review.targets import RTO_INPUTS, can_meet_availability, judge
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,17 +78,17 @@ def _build_check(
     }
 
     @cache
-    def meets_other_targets(name: str, response_factor: float) -> bool:
-        """Whether a candidate meets every target but availability, at another response time."""
+    def meets_other_targets(name: str, case: SensitivityCase | None) -> bool:
+        """Whether a candidate meets every target but availability."""
         candidate = candidates[name]
-        figures = judge(review, candidate.system, candidate.estimate, others, response_factor)
+        figures = judge(review, candidate.system, candidate.estimate, others, case)
         return all(each.is_acceptable for each in figures.values())
 
     def meets_targets(name: str, case: SensitivityCase) -> bool:
         available = 100 * (1 - yearly.at(name, case).downtime_s / YEAR_S)
         is_available = name in eligible and available >= (percent or 0)
-        response = candidates[name].estimate.inputs[_RESPONSE]
-        is_varied = case.input == _RESPONSE and not response.measured
-        return is_available and meets_other_targets(name, case.factor if is_varied else 1.0)
+        return is_available and meets_other_targets(
+            name, case if case.input in RTO_INPUTS else None
+        )
 
     return meets_targets

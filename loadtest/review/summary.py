@@ -225,13 +225,6 @@ class System:
         """Whether the machine was less than half idle in any measurement of latency."""
         return any(each.is_saturated for each in samples(self.runs, STEADY, SteadyState))
 
-    def estimate_cores(self, peak_per_s: float | None) -> float | None:
-        """Return the cores that each server needs for a peak, by the worst run; None if unknown."""
-        if peak_per_s is None:
-            return None
-        sizes = (each.estimate_cores(peak_per_s) for each in samples(self.runs, CAPACITY, Capacity))
-        return max(filter(None, sizes), default=None)
-
     @property
     def unplanned(self) -> dict[str, Outcome]:
         """The outcomes that count as failures: all but the planned handover."""

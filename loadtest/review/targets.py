@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from msgspec import structs
+
 from loadtest.availability.assumptions import YEAR_S, Targets
 from loadtest.availability.estimate import Estimate
+from loadtest.availability.round_trip import added_latency_ms
 from loadtest.client.services import OFFERED
 from loadtest.reports.model import DowntimeEnd
-from loadtest.review.observations import Impact, Run, SteadyState
+from loadtest.review.endings import needs_force
+from loadtest.review.observations import Impact, Run
+from loadtest.review.ranges import SensitivityCase
 from loadtest.review.scenarios import (
     CAPACITY,
     LOSSY_SWITCH,
@@ -21,6 +26,7 @@ from loadtest.review.scenarios import (
     SITE,
     SITE_VANISHES,
     STEADY,
+    SWITCH,
     UNPLANNED_SINGLE_FAILURES,
     Scenario,
 )
@@ -29,6 +35,11 @@ from loadtest.review.variants import needs_both_sites
 from loadtest.review.yearly import contradictions
 
 _NOISE_S: Final = NOISE_MS / 1000
+
+_RESPONSE: Final = "operator.response_s"
+_SWITCH_REPAIR: Final = "switch.duration_s"
+RTO_INPUTS: Final = (_RESPONSE, _SWITCH_REPAIR)
+"""The assumptions that affect more than the yearly figures, because an RTO includes them."""
 
 
 class TargetStatus(enum.StrEnum):
@@ -46,15 +57,15 @@ class Doubt(enum.StrEnum):
     BUSY = "busy"  # the delay that was measured explains the miss
     STRADDLED = "straddled"
     NO_CAPACITY = "no_capacity"
-    SERVER_SIZE = "server_size"  # the peak is above the capacity at the test's share of a core
+    SERVER_SIZE = "server_size"  # the peak is above the capacity on the test machine
+    LATENCY = "latency"  # the test machine did not show that the p99 is met
     REDUCED_LOAD = "reduced_load"
-    SATURATED = "saturated"
     NOT_FORCED = "not_forced"
     UNCHECKED = "unchecked"
     MODEL = "model"
 
 
-NOISE: Final = (Doubt.STRADDLED, Doubt.BUSY, Doubt.NO_CAPACITY, Doubt.SERVER_SIZE)
+NOISE: Final = (Doubt.STRADDLED, Doubt.BUSY, Doubt.NO_CAPACITY, Doubt.SERVER_SIZE, Doubt.LATENCY)
 """These doubts come from the test machine, so they exclude no design from the choice."""
 
 
@@ -103,13 +114,15 @@ def judge(
     system: System,
     estimate: Estimate,
     targets: Targets,
-    response_factor: float = 1.0,
+    case: SensitivityCase | None = None,
 ) -> dict[str, Figure]:
     """Return a system's figure for every kind of target, with a status for those that are set.
 
-    The operator's assumed response time is multiplied by `response_factor`.
+    A `case` changes one of the `RTO_INPUTS`, unless the centre has measured it.
     """
-    response_s = estimate.inputs["operator.response_s"].value * response_factor
+    assumed_s = {key: estimate.inputs[key].value for key in RTO_INPUTS}
+    if case and not estimate.inputs[case.input].measured:
+        assumed_s[case.input] *= case.factor
     overlapping = targets if targets.overlapping_failures else Targets()
     figures = {}
     for suffix, group, limits in (
@@ -121,19 +134,14 @@ def judge(
         downtimes = [
             each
             for key in measured
-            for each in _doubt_straddle(list(_downtimes_s(system, key, response_s)), _NOISE_S)
+            for each in _doubt_straddle(list(_downtimes_s(system, key, assumed_s)), _NOISE_S)
         ]
         losses = [_lost_s(system, key, review.rate) for key in measured]
         figures["rto" + suffix] = _worst_figure(downtimes + gaps, limits.rto_s)
         figures["rpo" + suffix] = _worst_figure(losses + gaps, limits.rpo_s)
     figures["availability"] = _availability(review, system, estimate, targets.availability_percent)
-    # About 20 payments decide a p99, so any difference between its runs may be noise.
-    latencies = _doubt_straddle(list(_latencies_ms(system)), math.inf)
-    figures["p99"] = replace(
-        _worst_figure(latencies, targets.p99_ms),
-        least=min((each.value for each in latencies if each.value is not None), default=None),
-    )
-    figures["capacity"] = _capacity(review, system, targets.peak_per_s)
+    figures["p99"] = _latency(review, system, targets.p99_ms)
+    figures["capacity"] = _capacity(system, targets.peak_per_s)
     return figures
 
 
@@ -198,25 +206,41 @@ def _doubt_straddle(samples: list[_Sample], noise: float) -> list[_Sample]:
     ]
 
 
-def _capacity(review: Review, system: System, peak_per_s: float | None) -> Figure:
-    """Judge the capacity of the worst run.
+def _latency(review: Review, system: System, limit_ms: float | None) -> Figure:
+    """Judge the steady-state p99 of the worst run.
 
-    A lower bound can meet a peak, but not miss it. Nor can a capacity at a share of a core, because
-    a larger server would serve more. Only an earlier release's search can therefore miss one.
+    It varies twofold with the test machine's day, so it can meet a limit, but not miss one. Only
+    the centre's own round trip to a synchronous standby can, because no server is faster than that.
     """
+    figure = Figure()
+    if spread := system.p99_ms:
+        figure = Figure(spread.greatest, scenario=STEADY.name, least=spread.least)
+    if limit_ms is None:
+        return figure
+    topology = system.topology
+    if system.name not in review.columns:  # a combination may have run at the old system's distance
+        design_rtt_ms = review.systems[review.design].topology.rtt_ms
+        topology = structs.replace(topology, rtt_ms=max(topology.rtt_ms, design_rtt_ms))
+    if topology.rtt_ms != review.published_rtt_ms and added_latency_ms(topology, 0) > limit_ms:
+        return replace(figure, status=TargetStatus.MISSED)
+    ignores_distance = added_latency_ms(topology, system.topology.rtt_ms) > 0
+    was_reduced = any(run.was_reduced for run in system.runs if STEADY.name in run.observations)
+    is_sound = not (ignores_distance or was_reduced or system.is_latency_saturated)
+    if spread and is_sound and spread.greatest <= limit_ms:
+        return replace(figure, status=TargetStatus.MET)
+    return replace(figure, status=TargetStatus.NOT_MEASURED, doubt=Doubt.LATENCY)
+
+
+def _capacity(system: System, peak_per_s: float | None) -> Figure:
+    """Judge the worst run's capacity. It misses no peak, because a larger server serves more."""
     spread = system.capacity
     figure = Figure(spread.least, scenario=CAPACITY.name) if spread else Figure()
     if peak_per_s is None:
         return figure
     if spread and spread.least >= peak_per_s:
         return replace(figure, status=TargetStatus.MET)
-    if spread and review.capacity_node_cpu:
-        return replace(figure, status=TargetStatus.NOT_MEASURED, doubt=Doubt.SERVER_SIZE)
-    if not spread or system.capacity_limits:
-        return replace(figure, status=TargetStatus.NOT_MEASURED, doubt=Doubt.NO_CAPACITY)
-    if spread.greatest >= peak_per_s:
-        return replace(figure, status=TargetStatus.NOT_MEASURED, doubt=Doubt.STRADDLED)
-    return replace(figure, status=TargetStatus.MISSED)
+    doubt = Doubt.SERVER_SIZE if spread else Doubt.NO_CAPACITY
+    return replace(figure, status=TargetStatus.NOT_MEASURED, doubt=doubt)
 
 
 def _timing(
@@ -231,17 +255,22 @@ def _timing(
     return _Sample(scenario, value)
 
 
-def _downtimes_s(system: System, name: str, response_s: float) -> Iterator[_Sample]:
-    """Yield each run's time until every service worked, with the centre's operator response.
+def _downtimes_s(system: System, name: str, assumed_s: Mapping[str, float]) -> Iterator[_Sample]:
+    """Yield each run's time until every service worked, with the centre's `RTO_INPUTS`.
 
-    It is infinite if that needed a repair.
+    It is infinite if that needed any repair but that of a switch.
     """
-    outcome = system.failures[name]
+    outcome, response_s = system.failures[name], assumed_s[_RESPONSE]
     is_restored = outcome.recovered and outcome.services == len(OFFERED)
     # While a site still loses packets, it is chance whether a service answers its probe in time.
     is_still_lossy = name == LOSSY_SWITCH.name and outcome.is_still_slow
     if outcome.ended_by is DowntimeEnd.REPAIR or is_still_lossy or not is_restored:
-        yield _Sample(name, math.inf)
+        # On a standby that lacks services, they stay down until a failback.
+        needs_failback = outcome.site_failover and any(s.services for s in system.topology.sites)
+        if name in (SWITCH.name, LOSSY_SWITCH.name) and outcome.recovered and not needs_failback:
+            yield _Sample(name, assumed_s[_SWITCH_REPAIR])
+        else:
+            yield _Sample(name, math.inf)
         return
     for run in system.runs:
         if run.waits or not isinstance(impact := run.observations.get(name), Impact):
@@ -254,28 +283,21 @@ def _downtimes_s(system: System, name: str, response_s: float) -> Iterator[_Samp
             yield _timing(run, name, downtime_s, delay_s)
 
 
-def _latencies_ms(system: System) -> Iterator[_Sample]:
-    """Yield each run's steady-state p99 latency."""
-    for run in system.runs:
-        if not isinstance(steady := run.observations.get(STEADY.name), SteadyState):
-            continue
-        if steady.is_saturated:
-            yield _Sample(STEADY.name, steady.latency.p99_ms, Doubt.SATURATED)
-        else:
-            yield _timing(run, STEADY.name, steady.latency.p99_ms, steady.p99_delay_ms)
-
-
 def _lost_s(system: System, name: str, rate: float) -> _Sample:
-    """Return how many seconds of approved payments a failure can lose."""
+    """Return how many seconds of approved payments a failure can lose.
+
+    The design's rules give the least that it can lose. A run can only show that it loses more.
+    """
     outcome = system.failures[name]
     if name == SITE_VANISHES.name and _is_left_to_repair(system) and SITE.name in system.failures:
         # If that site never returns, the operator fails over as after a crash.
         return replace(_lost_s(system, SITE.name, rate), scenario=name)
     if any(run.violations for run in system.runs):
         return _Sample(name, math.inf)
-    if outcome.lost.greatest and SCENARIOS[name].outage_expected:
-        return _Sample(name, math.inf)  # the loss grows with the standby's outage
-    if outcome.lost.greatest or outcome.forced:  # a run may fall early in the standby's lag
+    if outcome.lost.greatest or outcome.forced or needs_force(system.topology, name):
+        if SCENARIOS[name].outage_expected:
+            return _Sample(name, math.inf)  # the loss grows with the standby's outage
+        # A run may fall early in the standby's lag.
         lag_s = max(site.batch_every_ms for site in system.topology.sites) / 1000
         reduced = (r.actual_rate for r in system.runs if r.was_reduced and name in r.observations)
         return _Sample(name, max(outcome.lost.greatest / min(reduced, default=rate), lag_s))

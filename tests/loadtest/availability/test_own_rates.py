@@ -6,9 +6,10 @@ import shutil
 import pytest
 from msgspec.structs import asdict
 
-from deploy.topology import FOLDER
-from loadtest.availability.assumptions import Input, load_assumptions
+from deploy.topology import FOLDER, find
+from loadtest.availability.assumptions import MEAN_RATE, Input, load_assumptions
 from loadtest.availability.comparison import assumptions_for
+from loadtest.availability.estimate import estimate
 from loadtest.availability.measurements import SHIPPED, load_measurements
 from tests.loadtest.availability.test_command import run
 
@@ -44,9 +45,39 @@ def test_topology_variants_inherit_the_designs_failure_rates_unless_overridden(f
     assert [rates[name] for name in names] == [2, 1, 1, 5]
 
 
-def test_assumption_override_for_an_unknown_topology_is_reported(file):
+def test_assumption_override_for_an_unknown_topology_is_refused(file):
     file.write_text("[topology.legacy-2nod.node]\nper_year = 1")
-    assert "did you mean 'legacy-2node'" in run(file, "-t", "one-site-3node").stderr
+    result = run(file, "-t", "one-site-3node")
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert "did you mean 'legacy-2node'" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("text", "mean_per_s"),
+    [
+        ("[targets]\npeak_per_s = 20", 20),
+        ("[targets]\npeak_per_s = 2000", 150),
+        ("[targets]\npeak_per_s = 20\n[traffic]\npayments_per_s = 4", 4),
+    ],
+)
+def test_assumed_mean_rate_is_at_most_the_peak(file, text, mean_per_s):
+    file.write_text(text)
+    assert load_assumptions(file).inputs()[MEAN_RATE] == Input(mean_per_s)
+
+
+@pytest.mark.parametrize("table", ["traffic", "topology.legacy-2node.traffic"])
+def test_own_mean_rate_above_the_peak_is_refused(file, table):
+    file.write_text(f"[targets]\npeak_per_s = 20\n[{table}]\npayments_per_s = 21")
+    result = run(file)
+    assert result.exit_code == 2
+    assert f"{table}.payments_per_s: a mean of 21 is above targets.peak_per_s" in result.stderr
+
+
+@pytest.mark.parametrize(("peak_per_s", "factors"), [(200, [0.5]), (300, [0.5, 2])])
+def test_mean_rate_is_not_doubled_beyond_the_peak(file, peak_per_s, factors):
+    file.write_text(f"[targets]\npeak_per_s = {peak_per_s}")
+    found = estimate("", find("one-site-3node"), load_assumptions(file), {})
+    assert [each.factor for each in found.variations if each.input == MEAN_RATE] == factors
 
 
 @pytest.mark.parametrize(

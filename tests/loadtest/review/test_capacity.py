@@ -169,26 +169,19 @@ def test_peak_above_the_capacity_at_a_share_is_undetermined_and_not_missed(peak,
     assert [f"kessai capacity --peak {peak} " in each for each in notes] == [bool(doubt)] * 2
 
 
-@pytest.mark.parametrize(
-    ("capacity", "peak", "size"),
-    [  # (0.05 idle + 0.25 for each 1,000 requests/s) / 0.7
-        (Capacity(1000, node_cpu=0.3, leader_cores=0.3, idle_cores=0.05), 400, "about 0.22 cores"),
-        (Capacity(1000, node_cpu=0.3, leader_cores=0.3, idle_cores=0.05), 5000, "about 1.9 cores"),
-        (Capacity(1000, True, None, 0.3, Bottleneck.DISK, 0.2), 2000, "at most 0.58 cores"),
-        (Capacity(1000, lower_bound=True), 400, None),
-    ],
-)
-def test_peak_sizes_the_servers_by_the_worst_run(capacity, peak, size):
-    runs = [
-        replace(run, observations={"capacity": replace(capacity, rate=1000 * run.seed)})
-        for run in completed(PLAN)
-    ]
+@pytest.mark.parametrize("peak", [400, 5000])
+def test_peak_gives_no_size_of_a_server(peak):
+    runs = runs_of(leader_cores=0.3, idle_cores=0.05)
     arguments = decided(runs, PLAN, targets=Targets(peak_per_s=peak))
-    rows = [row for row in overview.designs(*arguments).rows if "size for the peak" in row.label]
-    assert [str(cell) for row in rows for cell in row.cells] == ([size] * 2 if size else [])
-    text = words.paragraph(conclusion(*arguments)).en
-    assert (f"needs {size} of the test machine's processor" in text) == bool(size)
-    assert ("needs a faster processor" in text) == (peak == 5000)
+    assert [each.cores for each in arguments[2].designs.values()] == [None, None]
+    assert not any("size" in row.label for row in overview.designs(*arguments).rows)
+    assert "processor" not in words.paragraph(conclusion(*arguments)).en
+
+
+def test_capacity_of_an_earlier_release_misses_no_peak():
+    decision = decided(runs_of(node_cpu=None), PLAN, targets=Targets(peak_per_s=1100))[2]
+    assert decision.designs[NEW].figures["capacity"].is_acceptable
+    assert decision.designs[NEW].targets == {"capacity": "not_measured"}
 
 
 def test_peak_that_only_the_old_system_reaches_at_the_share_does_not_change_the_choice():

@@ -9,9 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from deploy.topology import find
-from loadtest.availability.assumptions import Business, Prices, Targets
+from loadtest.availability.assumptions import MEAN_RATE, Business, Prices, Targets
 from loadtest.availability.estimate import Model, estimate
-from loadtest.evidence.latency import Latency
 from loadtest.review import (
     change_table,
     choice_file,
@@ -24,9 +23,8 @@ from loadtest.review import (
 from loadtest.review.combinations import CHANGES, has_change
 from loadtest.review.combined import combine
 from loadtest.review.completion import with_borrowed
-from loadtest.review.conclusion import conclusion
+from loadtest.review.conclusion import conclusion, tone
 from loadtest.review.decision import decide
-from loadtest.review.observations import SteadyState
 from loadtest.review.plan import Plan
 from loadtest.review.summary import summarise
 from tests.loadtest.review.results import FEW_EVENTS, PRICES, completed, plan_of, stored
@@ -157,16 +155,48 @@ def test_ordinary_rto_needs_the_second_switch_although_it_does_not_pay():
 
 
 def test_third_node_that_would_pay_is_left_out_if_it_misses_a_target():
-    def with_p99_by_size(run):  # the measured ranges of two and three nodes overlap
-        steady = SteadyState(Latency(10, 20 * len(run.topology.sites[0].nodes), 2000))
-        return replace(run, observations={"steady": steady}) if run.latency_rate else run
+    def with_slow_recovery(run):
+        if len(run.topology.sites[0].nodes) < 3 or "site-slow-disks" not in run.observations:
+            return run
+        slow = run.observations["site-slow-disks"].lengthen(60_000)
+        return replace(run, observations=run.observations | {"site-slow-disks": slow})
 
     plan, runs = published.load()
-    review = combine((plan, list(map(with_p99_by_size, runs))))
-    prices = replace(PRICES, server=1)
-    text = said(*decided(replace(SINGLE, p99_ms=50), prices=prices, review=review))
+    review = combine((plan, list(map(with_slow_recovery, runs))))
+    text = said(*decided(prices=replace(PRICES, server=1), review=review))
     assert "would pay for itself, but is left out" in text
     assert "a third node" not in text
+
+
+@pytest.mark.parametrize("p99_ms", [1, 25, 34, 300])
+def test_published_p99_does_not_remove_the_third_node(p99_ms):
+    decision = decided(replace(SINGLE, p99_ms=p99_ms), prices=replace(PRICES, server=1))[2]
+    assert "third_node" in decision.bought
+
+
+@pytest.mark.parametrize(("hours", "is_bought"), [(3, True), (8, False)])
+def test_rto_needs_the_second_switch_only_if_its_repair_takes_longer(hours, is_bought):
+    targets = replace(SINGLE, rto_s=3600 * hours)
+    decision = decided(targets, prices=replace(PRICES, switch=10**8))[2]
+    assert ("second_switch" in decision.bought) is is_bought
+
+
+@pytest.mark.parametrize(
+    ("lost_payment", "sources", "is_open"),
+    [(10**9, {}, True), (10**9, {MEAN_RATE: ""}, False), (1, {}, False)],
+)
+def test_choice_that_rests_on_the_assumed_mean_rate_asks_for_it(lost_payment, sources, is_open):
+    review, estimates = load_published()
+    assumed = replace(
+        RATES,
+        targets=Targets(p99_ms=300),
+        business=Business("JPY", 1, lost_payment),
+        prices=PRICES,
+        sources=RATES.sources | sources,
+    )
+    decision = decide(review, estimates, assumed)
+    assert ("give payments_per_s" in said(review, estimates, decision)) is is_open
+    assert (tone(review, decision) == "pass") is not is_open
 
 
 def test_rpo_alone_needs_only_the_identical_standby_and_its_witness():

@@ -115,3 +115,26 @@ def test_another_round_trip_is_estimated_unless_an_own_run_measured_it(rtt_ms):
 def test_round_trip_beyond_the_timeouts_is_not_estimated():
     with pytest.raises(ReviewError, match="1000 ms is too far from the published 8 ms"):
         combine(PUBLISHED, rtt_ms=1000)
+
+
+def write_apart(folder, rtt_ms):
+    path = folder / f"apart-{rtt_ms}.toml"
+    path.write_text(f"rtt_ms = {rtt_ms}\n" + (FOLDER / f"{DESIGN}.toml").read_text())
+    return str(path)
+
+
+@pytest.mark.parametrize(
+    ("in_file", "option", "expected"), [(80, None, 80), (0, None, 8), (80, 20, 20)]
+)
+def test_round_trip_of_a_file_applies_to_every_design_unless_the_option_is_given(
+    tmp_path, in_file, option, expected
+):
+    review = combine(PUBLISHED, rtt_ms=option, unmeasured=[write_apart(tmp_path, in_file)])
+    assert {each.topology.rtt_ms for each in review.systems.values()} == {expected}
+    assert review.systems[f"apart-{in_file}"].p99_ms.median == LATENCY.p99_ms + expected - 8
+
+
+def test_files_with_different_round_trips_are_refused(tmp_path):
+    files = [write_apart(tmp_path, 20), write_apart(tmp_path, 80)]
+    with pytest.raises(ReviewError, match=r"apart-20\.toml has 20, .*apart-80\.toml has 80"):
+        combine(PUBLISHED, unmeasured=files)

@@ -363,3 +363,20 @@ def test_review_runs_missing_scenarios_on_a_real_cluster_with_inter_site_delay(t
     name = system["runs"][-1]["evidence"]
     assert verify(tmp_path / "evidence" / name).holds
     assert (tmp_path / "reports" / f"{name}.html").exists()
+
+
+@pytest.mark.parametrize("mode", ["--published", "--quick"])
+@pytest.mark.parametrize(
+    ("name", "named"),
+    [("legacy_2node", "did you mean 'legacy-2node'"), ("renewed-3node-manual", "renewed-3node")],
+)
+def test_prices_that_would_not_be_used_are_refused_before_any_work(
+    tmp_path, monkeypatch, mode, name, named
+):
+    monkeypatch.setattr(command, "_run", lambda *_: pytest.fail("the review started"))
+    (file := tmp_path / "ours.toml").write_text(f"[topology.{name}.prices]\nserver = 1")
+    result = review(tmp_path / "out", mode, "--assumptions", str(file))
+    assert result.exit_code == 3
+    assert f"[topology.{name}" in result.output
+    assert named in result.output
+    assert not (tmp_path / "out").exists()

@@ -21,6 +21,7 @@ from loadtest.review.observations import Capacity, SteadyState
 from loadtest.review.scenarios import FAILURES
 from loadtest.review.store import RESULTS, ReviewStore
 from loadtest.review.summary import Origin, UnusedRuns, summarise
+from loadtest.review.targets import judge
 from tests.loadtest.review.results import (
     FORCED,
     IMPACT,
@@ -175,13 +176,13 @@ def with_results(scenario, *results):
 
 
 @pytest.mark.parametrize(
-    ("p99_ms", "expected"), [(76, "met"), (50, "not_measured"), (11, "missed")]
+    ("p99_ms", "expected"), [(76, "met"), (50, "not_measured"), (11, "not_measured")]
 )
-def test_latency_target_that_the_runs_straddle_is_undetermined(p99_ms, expected):
+def test_latency_target_that_any_run_exceeds_is_undetermined(p99_ms, expected):
     latencies = (SteadyState(dataclasses.replace(LATENCY, p99_ms=each)) for each in (12, 76))
     runs, targets = with_results("steady", *latencies), Targets(p99_ms=p99_ms)
     assert statuses(runs, targets=targets) == {"p99": expected}
-    assert ("some runs met" in notes(runs, targets=targets)) is (expected == "not_measured")
+    assert ("kessai load" in notes(runs, targets=targets)) is (expected == "not_measured")
     assert decided(runs, targets=targets)[2].designs[DESIGN].figures["p99"].least == 12
 
 
@@ -203,12 +204,12 @@ def test_downtimes_straddle_a_target_only_within_the_noise(downtimes_ms, expecte
     ("capacities", "expected"),
     [
         ((Capacity(500), Capacity(600, lower_bound=True)), "met"),
-        ((Capacity(400), Capacity(450)), "missed"),
+        ((Capacity(400), Capacity(450)), "not_measured"),
         ((Capacity(400), Capacity(600)), "not_measured"),
         ((Capacity(400, lower_bound=True),) * 2, "not_measured"),
     ],
 )
-def test_peak_is_judged_by_an_earlier_releases_search_as_it_was(capacities, expected):
+def test_earlier_releases_search_can_meet_a_peak_but_not_miss_it(capacities, expected):
     runs = [run for run in with_results("capacity", *capacities) if run.name == DESIGN]
     assert statuses(runs, targets=Targets(peak_per_s=500)) == {"capacity": expected}
 
@@ -228,8 +229,10 @@ def test_figures_for_two_failures_name_the_pairs_that_were_measured():
 
 
 @pytest.mark.soak(ci=True)
-@pytest.mark.parametrize(("p99_ms", "expected"), [(200, "met"), (1, "missed")])
-def test_measured_or_estimated_latency_decides_unless_the_machine_was_saturated(p99_ms, expected):
+@pytest.mark.parametrize(("p99_ms", "expected"), [(200, "met"), (1, "not_measured")])
+def test_measured_or_estimated_latency_meets_a_limit_unless_the_machine_was_saturated(
+    p99_ms, expected
+):
     for share, status in ((0.5, expected), (0.51, "not_measured")):
         runs = completed(PLAN)
         for run in (each for each in runs if "steady" in each.observations):
@@ -303,9 +306,9 @@ def test_conclusion_names_every_design_of_the_lowest_cost():
     assert "¥200 a year" in price.en
 
 
-@pytest.mark.parametrize(("p99_ms", "is_named"), [(200, True), (1, False)])
-def test_conclusion_names_the_setting_if_only_overlapping_failures_miss(p99_ms, is_named):
-    for each in words.paragraph(conclusion(*decided(targets=replace(TARGETS, p99_ms=p99_ms)))):
+@pytest.mark.parametrize(("rto_s", "is_named"), [(60, True), (0.01, False)])
+def test_conclusion_names_the_setting_if_only_overlapping_failures_miss(rto_s, is_named):
+    for each in words.paragraph(conclusion(*decided(targets=replace(TARGETS, rto_s=rto_s)))):
         assert ("overlapping_failures = false" in each) is is_named
 
 
@@ -347,14 +350,41 @@ def test_conclusion_without_targets_counts_the_tolerated_failures():
     assert first.en.startswith("The design with 3 + 3 servers recovers from 18 of 20")
 
 
-@pytest.mark.parametrize(("p99_ms", "is_chosen"), [(50, True), (45, False)])
-def test_target_that_the_runs_straddle_excludes_no_design(p99_ms, is_chosen):
+@pytest.mark.parametrize("p99_ms", [50, 45])
+def test_latency_on_the_test_machine_excludes_no_design(p99_ms):
     latencies = (SteadyState(dataclasses.replace(LATENCY, p99_ms=each)) for each in (47, 67))
     # The RPO rules out the present system, which would otherwise be the one to keep.
     targets = Targets(p99_ms=p99_ms, rpo_s=0, overlapping_failures=False)
     arguments = decided(with_results("steady", *latencies), targets=targets)
-    assert (DESIGN in arguments[2].chosen) == is_chosen
-    assert ("p99" in conclusion(*arguments)[-1].en) == is_chosen
+    assert DESIGN in arguments[2].chosen
+    assert "p99" in conclusion(*arguments)[-1].en
+
+
+@pytest.mark.parametrize(("p99_ms", "expected"), [(29, "missed"), (30, "not_measured")])
+def test_round_trip_above_the_p99_target_excludes_only_a_synchronous_standby(p99_ms, expected):
+    settings = {"plan": replace(PLAN, rtt_ms=30), "targets": Targets(p99_ms=p99_ms)}
+    assert statuses(**settings) == {"p99": expected}
+    assert statuses(name="legacy-2node", **settings) == {"p99": "not_measured"}
+
+
+@pytest.mark.parametrize(("p99_ms", "expected"), [(50, "missed"), (200, "not_measured")])
+def test_combination_that_ran_without_the_designs_round_trip_meets_no_p99(p99_ms, expected):
+    distant = replace(PLAN.topologies[DESIGN], rtt_ms=80)
+    plan = replace(PLAN, topologies=PLAN.topologies | {DESIGN: distant})
+    review, estimates, _ = decided(plan=plan)
+    near = dataclasses.replace(decided()[0].systems[DESIGN], name="a combination")
+    figures = judge(review, near, estimates[DESIGN], Targets(p99_ms=p99_ms))
+    assert figures["p99"].status == expected
+
+
+def test_lagging_standby_misses_an_rpo_of_0_although_no_run_lost_a_payment():
+    runs = completed(PLAN)
+    for run in runs:
+        for name in run.observations.keys() - {"steady", "capacity"}:
+            run.observations[name] = IMPACT
+    targets = Targets(rpo_s=0)
+    assert statuses(runs, name="legacy-2node", targets=targets)["rpo"] == "missed"
+    assert statuses(runs, targets=targets) == {"rpo": "met", "rpo_overlapping": "missed"}
 
 
 def test_straddled_target_does_not_hide_an_unmeasured_failure():

@@ -317,41 +317,10 @@ def test_pause_of_a_pair_is_explained_only_if_it_was_measured():
     assert "eviction_ms" in section(page, "What the third node buys")
 
 
-@pytest.mark.parametrize(
-    ("old_rate", "old_size", "is_too_large"), [(1000, "0.65", False), (300, "2.2", True)]
-)
-def test_servers_are_sized_for_both_designs_and_a_size_beyond_one_core_is_marked(
-    old_rate, old_size, is_too_large
-):
-    new, old = Capacity(1200, node_cpu=0.3), Capacity(old_rate, node_cpu=0.3)
-    page = page_of(with_results({(NEW, "capacity"): new, (OLD, "capacity"): old}))
-    answer = section(page, "How large a server must be")
-    assert "For 400 requests/s, each server needs about 0.15 cores in the new design" in answer
-    assert (
-        "For 1,500 requests/s, each server needs about 0.54 cores in the new design "
-        f"and about {old_size} cores in the old design."
-    ) in answer
-    assert ("needs a faster processor" in answer) is is_too_large
-
-
-@pytest.mark.parametrize(
-    ("old", "repeat", "is_doubted"),
-    [
-        pytest.param(Capacity(300, node_cpu=0.3), 2, False, id="apart"),
-        pytest.param(Capacity(1200, node_cpu=0.3), 2, True, id="overlapping"),
-        pytest.param(Capacity(300, lower_bound=True, node_cpu=0.3), 2, True, id="lower-bound"),
-        pytest.param(Capacity(300, node_cpu=0.3), 1, True, id="one-run"),
-    ],
-)
-def test_sizes_are_not_to_be_compared_unless_the_capacities_differ(old, repeat, is_doubted):
-    plan = replace(PLAN, repeat=repeat)
-    changes = {(NEW, "capacity"): Capacity(1200, node_cpu=0.3), (OLD, "capacity"): old}
-    page = page_of(with_results(changes, completed(plan)), plan)
-    assert ("either design needs less" in section(page, "How large a server must be")) is is_doubted
-
-
-def test_no_size_is_given_without_a_capacity():
-    assert "has not been measured" in section(page_of([]), "How large a server must be")
+def test_page_leaves_the_size_of_a_server_to_the_capacity_command():
+    answer = section(page_of(completed(PLAN)), "How large a server must be")
+    assert "`kessai capacity`" in answer
+    assert "cores" not in answer
 
 
 def test_latency_table_has_only_the_designs_that_the_page_explains():
@@ -375,18 +344,3 @@ def test_slow_standby_hides_no_other_effect(change, said):
     answer = section(page, "What the new design does not survive")
     assert said in answer
     assert "No payment is lost" not in answer
-
-
-def test_sizes_from_an_earlier_release_keep_its_label():
-    runs = [
-        replace(run, version="1.0.0") if "capacity" in run.observations else run
-        for run in completed(PLAN)
-    ]
-    assert "Kessai 1.0.0" in section(page_of(runs), "How large a server must be")
-
-
-def test_sizes_without_an_old_design_promise_no_comparison():
-    plan = plan_of(NEW, repeat=2, quick=False)
-    answer = section(page_of(completed(plan), plan), "How large a server must be")
-    assert "cores in the new design." in answer
-    assert "designs" not in answer

@@ -14,7 +14,7 @@ from loadtest.review.borrowing import agree
 from loadtest.review.combined import combine
 from loadtest.review.conclusion import conclusion, tone
 from loadtest.review.decision import decide
-from loadtest.review.observations import Capacity
+from loadtest.review.observations import Capacity, Impact
 from loadtest.review.scenarios import SCENARIOS
 
 OLD, NEW, PAIR = "legacy-2node", "renewed-3node", "renewed-2node-one-copy"
@@ -36,12 +36,12 @@ class Runs:
     """The published runs, without those that a `(topology, scenario)` in `dropped` could borrow.
 
     The capacity of each topology in `bounded` is a lower bound without a share, as in format 8.
-    If they are `unlucky`, the new design's leader loses a payment when it fails.
+    If they are `lucky`, no run lost a payment or needed a forced failover.
     """
 
     dropped: tuple[tuple[str, str], ...] = ()
     bounded: tuple[tuple[str, float], ...] = ()
-    unlucky: bool = False
+    lucky: bool = False
 
 
 @dataclass(frozen=True)
@@ -107,8 +107,9 @@ def _build_review(subset, own_file):
         found = dict(run.observations)
         if run.capacity and run.name in bounds:
             found["capacity"] = Capacity(bounds[run.name], lower_bound=True)
-        if subset.unlucky and run.name == NEW and "leader" in found:
-            found["leader"] = structs.replace(found["leader"], lost=1)
+        if subset.lucky:
+            impacts = {key: each for key, each in found.items() if isinstance(each, Impact)}
+            found |= {key: structs.replace(e, lost=0, forced=False) for key, e in impacts.items()}
         for name, scenario in subset.dropped:
             if agree(SCENARIOS[scenario], topologies[name], run.topology):
                 found.pop(scenario, None)
@@ -120,7 +121,8 @@ def _build_review(subset, own_file):
 
 @cache
 def _assume(response_s, worn):
-    assumed = load_assumptions().with_tables({"operator": {"response_s": response_s}})
+    tables = {"operator": {"response_s": response_s}, "traffic": {"payments_per_s": 100}}
+    assumed = load_assumptions().with_tables(tables)
     return structs.replace(assumed, topology={name: {"node": {"per_year": 40}} for name in worn})
 
 

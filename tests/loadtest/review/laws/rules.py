@@ -275,21 +275,23 @@ def saving_of_the_third_node_is_that_of_its_named_effects(answer):
     return is_reduced
 
 
-def rpo_that_a_larger_purchase_missed_is_not_green(answer):
-    if answer.centre.targets.rpo_s is not None:
-        centre = answer.centre.with_targets(rpo_s=0, rto_s=None, availability_percent=None)
-        answer = Answer(replace(centre, runs=replace(centre.runs, unlucky=True)))
-    decision = answer.decision
-    if not decision.chosen or decision.subject not in decision.combinations:
+def advised_rpo_holds_by_the_standbys_lag_however_lucky_the_runs(answer):
+    centre = answer.centre
+    if centre.targets.rpo_s is None:
         return False
-    ours = set(decision.combinations[decision.subject])
-    is_doubtful = any(
-        ours < set(bought) and decision.candidates[name].targets.get("rpo") == "missed"
-        for name, bought in decision.combinations.items()
-    )
-    assert ("RPO is not assured" in answer.text) == is_doubtful
-    assert not (is_doubtful and answer.colour == "pass")
-    return is_doubtful
+    lucky = Answer(replace(centre, runs=replace(centre.runs, lucky=True)))
+    for name in lucky.decision.chosen:
+        _, standby = lucky.decision.candidates[name].topology.sites
+        assert standby.batch_every_ms <= 1000 * centre.targets.rpo_s, name
+    return bool(lucky.decision.chosen)
+
+
+def published_p99_never_changes_the_choice(answer):
+    without = answer.centre.with_targets(p99_ms=None)
+    if without == answer.centre or not (without.targets.is_set or without.business.has_costs):
+        return False
+    assert answer.decision.chosen == Answer(without).decision.chosen
+    return True
 
 
 def option_that_may_be_cheaper_has_equipment_below_the_total(answer):
@@ -388,7 +390,8 @@ LAWS = (
     option_that_may_be_cheaper_has_equipment_below_the_total,
     price_that_every_candidate_pays_alike_is_not_needed,
     saving_of_the_third_node_is_that_of_its_named_effects,
-    rpo_that_a_larger_purchase_missed_is_not_green,
+    advised_rpo_holds_by_the_standbys_lag_however_lucky_the_runs,
+    published_p99_never_changes_the_choice,
     printed_net_gain_is_close_to_the_exact_one,
     price_that_withholds_the_sum_is_named,
     advice_offers_no_replacement_beside_an_extension,

@@ -88,7 +88,7 @@ def missing_run_is_a_miss(patch):
 
 
 def low_capacity_excludes_a_candidate(patch):
-    patch.setattr(targets, "NOISE", (Doubt.STRADDLED, Doubt.BUSY))
+    patch.setattr(targets, "NOISE", (Doubt.STRADDLED, Doubt.BUSY, Doubt.LATENCY))
 
 
 def unmeasured_candidates_are_passed_over(patch):
@@ -152,8 +152,12 @@ def reduced_service_is_not_named(patch):
     patch.setattr(third_node, "_describe_effects", without_it)
 
 
-def choice_is_judged_by_its_own_runs_alone(patch):
-    patch.setattr(decision.Decision, "find_loss_beyond_choice", lambda _: ())
+def rpo_is_judged_by_the_runs_alone(patch):
+    patch.setattr(targets, "needs_force", lambda *_: False)
+
+
+def high_p99_excludes_a_candidate(patch):
+    patch.setattr(targets, "NOISE", tuple(set(targets.NOISE) - {Doubt.LATENCY}))
 
 
 def each_cost_is_rounded_by_itself(patch):
@@ -198,7 +202,8 @@ PLANTED = (
     every_unmeasured_candidate_may_be_cheaper,
     any_missing_price_makes_all_candidates_tie,
     reduced_service_is_not_named,
-    choice_is_judged_by_its_own_runs_alone,
+    rpo_is_judged_by_the_runs_alone,
+    high_p99_excludes_a_candidate,
     each_cost_is_rounded_by_itself,
     missing_prices_are_not_named,
     replacement_is_advised_first,
