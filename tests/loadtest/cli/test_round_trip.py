@@ -35,6 +35,7 @@ def test_latency_limit_is_refused_if_the_cluster_lacks_its_round_trip(
     path = tmp_path / "apart.toml"
     path.write_text(f"rtt_ms = {rtt_ms}\n" + (FOLDER / "renewed-3node.toml").read_text())
     monkeypatch.setattr(started, "CLUSTERS", tmp_path)
+    monkeypatch.setattr(started, "is_down", lambda *_: False)
     monkeypatch.setattr(load_targets, "reachable_nodes", lambda _: None)
     monkeypatch.setattr(load_targets, "check_disk_space", stop)
     if is_local:
