@@ -1,4 +1,4 @@
-"""Keeps a checkout and its state directory usable by their owner after a command under sudo.
+"""Keeps the state directory private, and it and a checkout usable by their owner after sudo.
 
 The launcher also runs it after a failed installation, so it uses only the standard library.
 """
@@ -22,6 +22,21 @@ _GENERATED: Final = (
 )
 
 
+def protect_state(state: Path = STATE) -> None:
+    """Create the state directory if needed, and close it to everyone but its owner and root.
+
+    Under sudo, PostgreSQL runs with root's ids but without its privileges. So root's group may
+    pass through another user's directory, once root has used it.
+    """
+    with suppress(OSError):  # a command that needs the directory reports why it cannot write there
+        state.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if os.geteuid() == 0 and _owner(state):
+            os.chown(state, -1, 0)
+        found = state.stat()
+        is_shared_with_root = found.st_gid == 0 and found.st_uid != 0
+        state.chmod(0o710 if is_shared_with_root else 0o700)
+
+
 def hand_back(state: Path = STATE, project: Path = PROJECT) -> None:
     """Give root's state and generated files to the caller of sudo.
 
@@ -35,6 +50,8 @@ def hand_back(state: Path = STATE, project: Path = PROJECT) -> None:
         return
     if user in (_owner(state), _owner(state.parent)):
         _transfer(state, 0, (user, group), lambda path: _stays_with_root(path, state))
+        if state.exists():
+            protect_state(state)  # a cluster that root has started goes on running
     if IS_CHECKOUT and _owner(project) == user:
         for pattern in _GENERATED:
             for path in project.glob(pattern):

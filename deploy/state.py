@@ -5,6 +5,8 @@ runs/NAME       temporary clusters of drills, comparisons and benchmarks
 aged-ledgers/   the large ledgers that drills with --settled copy
 system-logs/    what a user's own code and commands print, which may hold secrets
 evidence/ load/ reports/ terminals/ tools/
+
+Every command closes it to other users (`ownership.protect_state`), so its files need no modes.
 """
 
 from __future__ import annotations

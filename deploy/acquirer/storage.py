@@ -18,6 +18,7 @@ from typing import BinaryIO, Final
 import msgspec
 
 from coordinator.runtime.atomic_files import (
+    PRIVATE,
     open_atomically,
     sync_folder,
 )
@@ -115,7 +116,7 @@ def write_daily_file(folder: Path, out: Path, business_date: int | None = None) 
     `out` appears only when it is complete. Raises `BooksError` or `OSError`.
     """
     rows = 0
-    with open_atomically(out) as file:
+    with open_atomically(out, PRIVATE) as file:
         writer = csv.writer(codecs.getwriter("utf-8")(file), lineterminator="\n")
         writer.writerow(DAILY_COLUMNS)
         for entry in iterate_entries(folder):

@@ -67,6 +67,11 @@ class RestorePlan:
     gaps: list[str]
     refusal: str
 
+    @property
+    def may_drop_payments(self) -> bool:
+        """Whether it replaces a cluster's data, and leaves out approved payments or cannot tell."""
+        return self.options.replace and bool(self.loss.approved or self.loss.possible or self.gaps)
+
     def apply(self) -> None:
         """Record the restore, and install the ledger. Raises `StartFailed` if it is installed."""
         assert not self.options.dry_run

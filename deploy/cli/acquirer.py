@@ -9,8 +9,9 @@ from typing import Final
 import click
 import msgspec
 
+from deploy import own_files
 from deploy.acquirer import settings
-from deploy.acquirer.storage import BooksError, write_daily_file
+from deploy.acquirer.storage import DAILY_COLUMNS, BooksError, write_daily_file
 from deploy.cli import options, params
 from deploy.cli.acquirer_held import dismiss, held, resend
 from deploy.cli.acquirer_reconcile import reconcile
@@ -19,6 +20,7 @@ from deploy.cli.options import cli_errors, cluster_of
 from deploy.cli.processes import started_cluster
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE
+from deploy.inputs.values import InputError
 from deploy.local.folder import Folder
 from deploy.plurals import count_of
 from deploy.topology import Topology
@@ -59,12 +61,14 @@ def daily_file(
             f"{topology.cluster} has no acquirers. For a cluster that is not up, "
             "pass its topology, as in -t renewed-acquirers"
         )
-    with cli_errors():
-        folder = cluster_of(topology).acquirer_folder(name)
     out = out or Path(f"{name}.csv")
     try:
+        own_files.require_replaceable(out, own_files.with_headings(*DAILY_COLUMNS))
+        with cli_errors():
+            folder = cluster_of(topology).acquirer_folder(name)
         rows = write_daily_file(folder, out, int(f"{day:%Y%m%d}") if day else None)
-    except BooksError as problem:
+        own_files.record(out)
+    except (BooksError, InputError) as problem:
         raise click.ClickException(str(problem)) from problem
     except OSError as problem:
         raise click.ClickException(f"cannot write {out}: {problem.strerror}") from problem

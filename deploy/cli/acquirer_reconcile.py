@@ -7,13 +7,16 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import datetime
+from functools import partial
 from pathlib import Path
-from typing import IO
+from typing import IO, Final
 
 import click
 
+from coordinator.runtime.atomic_files import PRIVATE
 from coordinator.runtime.installation import docs_epilog
 from coordinator.tls.connections import CertificateError
+from deploy import own_files
 from deploy.cli import params
 from deploy.cli.errors import CannotRunError, Interrupted
 from deploy.cli.json_output import json_option
@@ -27,10 +30,12 @@ from deploy.reconciliation.accounts import UnbalancedError
 from deploy.reconciliation.comparison import Period, open_reconciliation
 from deploy.reconciliation.daily_file import parse_business_date
 from deploy.reconciliation.ledger_reader import LedgerReader
-from deploy.reconciliation.model import CUT_OFF_MARGIN_MS
+from deploy.reconciliation.model import CUT_OFF_MARGIN_MS, Finding
 from deploy.reconciliation.output import format_json, format_text, write_csv
 from deploy.signals import interrupt_on_signals
 from deploy.topology import Topology
+
+_IS_FINDINGS: Final = own_files.with_headings(*Finding.__struct_fields__)
 
 
 @click.command(epilog=docs_epilog("reconciliation.md"))
@@ -143,6 +148,8 @@ def reconcile(
         for each in filter(None, (file, previous)):
             if csv_path and _is_same_file(csv_path, each):
                 raise InputError(f"--csv would overwrite the acquirer's file {each}")
+        if csv_path:
+            own_files.require_replaceable(csv_path, _IS_FINDINGS)
         if previous:
             reconciliation.read_previous(previous)
         with (
@@ -155,6 +162,7 @@ def reconcile(
         if csv_path:
             with _open_output(csv_path) as output:
                 write_csv(output, reconciliation.read_findings)
+            own_files.record(csv_path)
         for warning in summary.warnings:
             click.echo(f"Warning: {warning}", err=True)
         format_lines = format_json if as_json else format_text
@@ -184,13 +192,17 @@ def _exit_without_result() -> Iterator[None]:
 
 @contextmanager
 def _open_output(path: Path) -> Iterator[IO[str]]:
-    """Open a CSV file for writing, and remove it again unless the block completes."""
+    """Open a private CSV file for writing, and remove it again unless the block completes."""
     try:
-        output = path.open("w", encoding="utf-8", newline="")
+        output = open(
+            path, "w", encoding="utf-8", newline="", opener=partial(os.open, mode=PRIVATE)
+        )
     except OSError as problem:
         raise InputError(f"--csv: cannot write {path}: {problem.strerror}") from problem
     try:
         with output:
+            if path.is_file():  # it may be an earlier one, with another mode
+                os.fchmod(output.fileno(), PRIVATE)
             yield output
     except BaseException:
         if path.is_file() and not path.is_symlink():

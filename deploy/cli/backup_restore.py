@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +43,9 @@ from node.ledger.horizon import Horizon
 @options.timeline_option
 @click.option("--replace", is_flag=True, help="Archive the stopped cluster's data first.")
 @click.option(
+    "--confirm", metavar="CLUSTER", help="For scripts: accept that --replace drops payments."
+)
+@click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
     help="Only write a data directory per node here.",
@@ -61,6 +65,7 @@ def restore(
     target: str,
     topology: Topology,
     identities: tuple[Path, ...],
+    confirm: str | None,
     revocations_only: bool,
     skip_damaged: bool,
     scratch: Path | None,
@@ -71,7 +76,8 @@ def restore(
     """Start an empty cluster from a backup.
 
     TARGET may also be a snapshot file from `kessai database dump`. Nodes that hold data are
-    refused. The payments that are left out are listed in a file.
+    refused. The payments that are left out are listed in a file. If --replace may drop approved
+    payments, it asks first.
     """
     chosen = RestoreOptions(**given)
     is_file = os.path.isfile(target)
@@ -121,7 +127,26 @@ def restore(
         if chosen.dry_run:
             _report_preview(plan, topology, as_json)
         else:
+            if plan.may_drop_payments:
+                _require_consent(plan, topology.cluster, confirm)
             _apply(plan, topology, target, as_json)
+
+
+def _require_consent(plan: RestorePlan, cluster: str, answer: str | None) -> None:
+    """Raise `BackupError` unless the operator accepts the loss by giving the cluster's name."""
+    if answer is None:
+        question = "Approved payments may be lost. To restore anyway, type the cluster's name"
+        with suppress(click.Abort):  # Ctrl-C, or a script without input
+            answer = click.prompt(
+                f"{question} ({cluster})", default="", show_default=False, err=True
+            )
+    if (answer or "").strip() != cluster:
+        if plan.loss.path:
+            plan.loss.path.unlink()  # those payments were not given up
+        raise BackupError(
+            "not confirmed, so nothing was restored. --dry-run lists the payments that would be "
+            f"lost, and --confirm {cluster} accepts their loss"
+        )
 
 
 def _apply(plan: RestorePlan, topology: Topology, target: str, as_json: bool) -> None:

@@ -9,6 +9,8 @@ from typing import Final
 import click
 import msgspec
 
+from deploy.cli.root_group import HAS_PRINTED_JSON
+
 json_option: Final = click.option(
     "--json", "as_json", is_flag=True, help="Print JSON; other output goes to stderr."
 )
@@ -17,6 +19,8 @@ json_option: Final = click.option(
 def print_json(document: object) -> None:
     """Prints one indented JSON document; dataclasses and structs become objects."""
     click.echo(msgspec.json.format(msgspec.json.encode(document), indent=2))
+    if context := click.get_current_context(silent=True):
+        context.meta[HAS_PRINTED_JSON] = True
 
 
 def print_result(as_json: bool, document: object, *lines: str) -> None:

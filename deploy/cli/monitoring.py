@@ -62,7 +62,7 @@ def exporter(topology: Topology, listen: str, as_json: bool) -> None:
     type=click.Path(path_type=Path, file_okay=False),
     default="monitoring",
     show_default=True,
-    help="Output folder. Files generated earlier are replaced.",
+    help="Output folder. Files generated earlier are replaced, unless you have edited them.",
 )
 @click.option(
     "--exporter", "exporters", type=_ADDRESS, multiple=True, help="An exporter's address."

@@ -13,6 +13,7 @@ from typing import Final
 import click
 
 from coordinator.runtime.clocks import wall_ms
+from deploy import own_files
 from deploy.cli import extras, params
 from deploy.cli.console import current_topology
 from deploy.cli.json_output import json_option, print_result
@@ -24,6 +25,7 @@ from deploy.cli.options import (
     topology_or_default,
 )
 from deploy.clusters import ClusterError
+from deploy.inputs.values import InputError
 from deploy.japan_time import local
 from deploy.merchants.fields import parse_merchant_id
 from deploy.merchants.leader import LeaderConnection
@@ -31,12 +33,14 @@ from deploy.merchants.notices import settings
 from deploy.merchants.notices.outbox import Broadcast, Outbox, State, open_outbox
 from deploy.merchants.notices.signing import merchant_secret
 from deploy.merchants.status.app import serving
+from deploy.merchants.status.monitor import FILE as SNAPSHOT_FILE
 from deploy.merchants.status.monitor import Monitor
 from deploy.signals import wait_for_interrupt
 from deploy.topology import Topology
 
 _TIME: Final = "%Y-%m-%d %H:%M:%S JST"
 _BEHIND_MS: Final = 60_000
+_IS_SNAPSHOT: Final = own_files.matching(r'\{"format":\d+,"at_ms":')
 _FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
 _MERCHANT: Final = params.Parsed("id", parse_merchant_id)
 _state_option: Final = click.option(
@@ -161,6 +165,11 @@ def status_page(
     topology: Topology, listen: str, certificate: Path | None, state: Path | None
 ) -> None:
     """Serve the public status page until Ctrl-C. It stays up while the cluster is down."""
+    if state:
+        try:
+            own_files.require_replaceable(state / SNAPSHOT_FILE, _IS_SNAPSHOT)
+        except InputError as problem:
+            raise click.ClickException(str(problem)) from problem
     folder = state or CLUSTERS / topology.cluster / "status-page"
     monitor = Monitor(partial(current_topology, topology), folder, _log)
     with cli_errors(), serving(monitor, listen, certificate) as url, suppress(KeyboardInterrupt):

@@ -21,6 +21,9 @@ _FIRST_TITLE: Final = ("Start here", "はじめに")
 _EXAMPLES_TITLE: Final = ("Examples", "使用例")
 _LISTS_ALL: Final = "kessai.lists_all"
 
+HAS_PRINTED_JSON: Final = "kessai.has_printed_json"
+"""The key in a context's `meta` that is set once the command has printed its JSON document."""
+
 IsProduct = Callable[[Mapping[str, Any]], bool]
 """Decides from a command's parameters whether its standard output is its product."""
 
@@ -126,11 +129,15 @@ class RootGroup(click.Group):
                 return super().invoke(ctx)
         except click.ClickException as problem:
             if as_json:
-                _print_json_error(problem.format_message(), problem.exit_code)
+                _print_json_error(ctx, problem.format_message(), problem.exit_code)
             raise
         except (click.Abort, KeyboardInterrupt) as abort:
             if as_json:
-                _print_json_error(f"aborted\n{abort}".rstrip(), 1)
+                _print_json_error(ctx, f"aborted\n{abort}".rstrip(), 1)
+            raise
+        except Exception as problem:
+            if as_json and not isinstance(problem, click.exceptions.Exit | BrokenPipeError):
+                _print_json_error(ctx, f"{type(problem).__name__}: {problem}", 1)
             raise
 
 
@@ -183,9 +190,10 @@ help_all_option: Final = click.option(
 )
 
 
-def _print_json_error(message: str, exit_code: int) -> None:
-    """Prints a failed command's error message and exit code as a JSON object."""
-    click.echo(json.dumps({"error": {"message": message, "exit_code": exit_code}}))
+def _print_json_error(context: click.Context, message: str, exit_code: int) -> None:
+    """Print a failed command's message and exit code as JSON, unless it has printed a result."""
+    if not context.meta.get(HAS_PRINTED_JSON):
+        click.echo(json.dumps({"error": {"message": message, "exit_code": exit_code}}))
 
 
 def _add_language_option(command: click.Command) -> None:

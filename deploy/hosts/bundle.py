@@ -26,12 +26,14 @@ from coordinator.runtime.atomic_files import (
 )
 from coordinator.runtime.installation import doc_path
 from coordinator.runtime.settings import SettingsError, dump, read
+from deploy import own_files
 from deploy.clusters import ClusterError
 from deploy.hosts import package
 from deploy.hosts.agent import trust
 from deploy.hosts.agent.configure import read_archive
 from deploy.hosts.agent.system import CONFIG
 from deploy.hosts.archive import host_archive
+from deploy.inputs.values import InputError
 from deploy.local import etcd
 from deploy.local.etcd_record import EtcdBinary
 from deploy.monitoring import config as monitoring
@@ -105,9 +107,12 @@ def write_bundle(
     files |= {each.name: each.read_bytes() for each in Path(__file__).parent.glob("*.yml")}
     files["trust.py"] = Path(trust.__file__).read_bytes()
     files["topology.toml"] = topology_toml(topology)
+    editable = [folder / name for name in (*files, "inventory.json") if "/" not in name]
     try:
         if any(each.name not in (_PACKAGE, package.PARTIAL) for each in folder.glob("*")):
             read_bundle(folder, topology.cluster)  # never overwrite other files
+        for file in editable:
+            own_files.require_replaceable(file, lambda _: True)  # the folder is a bundle
         folder.mkdir(parents=True, exist_ok=True)
         binary = etcd_binary or etcd.find(report=report)
         built = package.build(folder / _PACKAGE, python, report, servers_from, binary)
@@ -122,6 +127,10 @@ def write_bundle(
         for name, content in files.items():
             (folder / name).parent.mkdir(mode=0o700, exist_ok=True)
             write_atomically(folder / name, content, PRIVATE)
+        for file in editable:
+            own_files.record(file)
+    except InputError as problem:
+        raise ClusterError(str(problem)) from problem
     except OSError as problem:
         raise ClusterError(f"cannot write the bundle {folder}: {problem}") from problem
     monitoring.write(topology, folder / "monitoring")

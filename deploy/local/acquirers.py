@@ -51,7 +51,7 @@ class LocalAcquirer:
         if not self._uses_tls or all((folder / each).exists() for each in (_CA, _SERVER, _CLIENT)):
             return
         shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(mode=0o700, parents=True)
+        folder.mkdir(parents=True)
         ca = generate_ca(f"test acquirer {name}")
         for file, hosts in ((_SERVER, (_SERVER_NAME,)), (_CLIENT, ())):
             pair = sign(ca, self._cluster, Role.GATEWAY, name, hosts=hosts, days=CA_DAYS)

@@ -201,7 +201,7 @@ class Folder:
         for each in topology.simulated_acquirers:
             local, books = LocalAcquirer(each, topology, self.root), self.data(each.name)
             local.create_certificates()
-            books.mkdir(mode=0o700, parents=True, exist_ok=True)
+            books.mkdir(parents=True, exist_ok=True)
             self.write(self.settings(each.name), dump(local.build_settings(books)))
             yield each.name, local
 

@@ -21,7 +21,7 @@ from typing import Final
 
 import psutil
 
-from deploy.ownership import hand_back
+from deploy.ownership import hand_back, protect_state
 
 _SECOND: Final = "--second"
 _ADOPT_ORPHANS: Final = 36  # PR_SET_CHILD_SUBREAPER: orphans are reparented to this process
@@ -31,6 +31,7 @@ def main(command: Sequence[str]) -> int:
     """Runs `command` under a supervisor, and returns its exit status or 128 plus its signal."""
     if command[0] == _SECOND:
         return supervise(command[2:], command[1])
+    protect_state()
     folder = tempfile.mkdtemp(prefix="kessai-")
     Path(folder).chmod(0o711)  # the command may switch to another user
     second = [sys.executable, "-m", "deploy.local.supervisor", _SECOND, folder]

@@ -23,6 +23,7 @@ from coordinator import site_switch
 from coordinator.configuration import Configuration, ReplicaId, SwitchRefused
 from coordinator.keyvalue import EtcdRequestError, KeyValueRequests
 from coordinator.runtime.atomic_files import (
+    PRIVATE,
     open_atomically,
 )
 from coordinator.runtime.clocks import EventStamp, new_event_stamp
@@ -82,7 +83,7 @@ def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
     max_amounts: Counter[str] = Counter()
     digest = hashlib.sha256()
     path.parent.mkdir(parents=True, exist_ok=True)
-    with open_atomically(path) as file:
+    with open_atomically(path, PRIVATE) as file:
         for line in lines:
             record: dict[str, Any] = msgspec.json.decode(line)
             data = line.encode() + b"\n"

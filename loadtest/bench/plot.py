@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import jinja2
 
+from deploy import own_files
 from loadtest.bench.rounds import UNARY_ECHO, Comparison, Mode
 from loadtest.reports.charts import round_step
 
@@ -20,6 +21,8 @@ _TITLES: Final = {
     Mode.STREAM: "Streams, by requests in flight",
     Mode.RATE: "Open loop, by arrival rate",
 }
+
+IS_PLOT: Final = own_files.matching(r"\s*<svg [^>]*>\s*<title>Latency against throughput</title>")
 
 
 def as_svg(comparisons: Sequence[Comparison]) -> str:

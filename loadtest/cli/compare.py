@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 import click
+import msgspec
 
 from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.local.open import Kind, choose, enter
@@ -142,17 +143,14 @@ def compare(
         if not as_json:
             show_markdown(lines(comparison, now.date()))
         out = out or Path(f"comparison-{now:%Y%m%d-%H%M%S}.html")
-        page.write(comparison, out)
+        page.write_beside_result(comparison, out, prints_json=as_json)
         if write and not comparison_run.unplayed:  # an interruption is in there, too
             _publish(comparison, now.date())
         log(f"Open the report: {out} (data: {out.with_suffix('.json')})")
     if comparison_run.interrupted:
         raise KeyboardInterrupt
     if as_json:
-        if comparison.lines and out:
-            click.echo(out.with_suffix(".json").read_bytes())
-        else:
-            print_json(comparison)
+        print_json(msgspec.Raw(page.document(comparison)) if comparison.lines else comparison)
     if watch:
         keep_open()
     sys.exit(exit_status(comparison))

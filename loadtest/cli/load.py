@@ -19,6 +19,7 @@ from typing import Final, NoReturn
 import click
 import msgspec
 
+from deploy import own_files
 from deploy.cli.errors import CannotRunError, Interrupted
 from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.cli.language import tr
@@ -92,6 +93,13 @@ _WEB_OPTIONS: Final = frozenset(
     | {"no_hedge", "allow_real_acquirers"}
 )
 _WORKER_OPTIONS: Final = frozenset({"worker", "master_host", "master_port", "system"})
+_LOCUST_PAGE: Final = OutputFile(own_files.matching(r"<!DOCTYPE html>.*?<title>Locust</title>"))
+_LOCUST_TABLES: Final = OutputFile(
+    own_files.matching(
+        "Type,Name,Request Count,|Timestamp,User Count,|Method,Name,Error,|Count,Message,Traceback,"
+    ),
+    suffixes=("_stats.csv", "_stats_history.csv", "_failures.csv", "_exceptions.csv"),
+)
 
 
 def _not_run_xml(reason: str) -> str:
@@ -135,8 +143,8 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
 )
 @worker_options
 @junit_option(lambda _: _not_run_xml("did not finish; see its output"))
-@click.option("--html", type=OutputFile(), help="Write Locust's HTML report.")
-@click.option("--csv", type=OutputFile(), help="File name prefix for Locust's CSV statistics.")
+@click.option("--html", type=_LOCUST_PAGE, help="Write Locust's HTML report.")
+@click.option("--csv", type=_LOCUST_TABLES, help="File name prefix for Locust's CSV statistics.")
 @metrics_option
 @json_option
 @explain_option
@@ -278,6 +286,10 @@ def plan_load(
     now, profile = datetime.datetime.now(JST), traffic.profile
     tag = new_tag()  # no two runs share terminals or a directory
     folder = (STATE / "load" / f"{now:%Y%m%d-%H%M%S}-{tag}").resolve()
+    scenario = traffic.scenario
+    if scenario:
+        log = folder.parents[1] / "system-logs" / f"{folder.name}.log"
+        scenario = msgspec.structs.replace(scenario, log=str(log))
     return LoadPlan(
         run=folder.name,
         nodes=NO_NODES,
@@ -293,7 +305,7 @@ def plan_load(
         script=str(script) if traffic.replay else "",
         constant=traffic.constant,
         workers=workers,
-        scenario=traffic.scenario,
+        scenario=scenario,
     )
 
 

@@ -12,6 +12,7 @@ from coordinator.runtime.installation import build_version, doc_path
 from deploy.cli.language import language_option
 from deploy.cli.root_group import Entry, RootGroup, Suggestion, help_all_option
 from deploy.environment import drop_grpc_variables
+from deploy.ownership import protect_state
 from deploy.state import IS_CHECKOUT, STATE
 from loadtest.cli.guesses import GUESSES
 from loadtest.cli.printers import PRINTERS
@@ -428,4 +429,5 @@ def main(context: click.Context) -> None:
     """
     from deploy.signals import interrupt_on_signals  # `--help` does not need it
 
+    protect_state()
     context.with_resource(interrupt_on_signals())

@@ -12,8 +12,10 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from deploy import own_files
 from deploy.cli.deprecated import RemovedError
 from deploy.cli.params import Choice
+from deploy.inputs.values import InputError
 
 _Callback = Callable[..., None]
 _Decorator = Callable[[_Callback], _Callback]
@@ -87,9 +89,17 @@ class GroupedCommand(click.Command):
 
 
 class OutputFile(click.ParamType[Path]):
-    """A file that is written after a long run, and therefore checked before it."""
+    """A file that is written after a long run, and therefore checked before it.
+
+    `is_own` recognises the earlier output that may be replaced. With `suffixes`, the value is the
+    prefix of several files.
+    """
 
     name = "file"
+
+    def __init__(self, is_own: own_files.Recogniser, suffixes: Sequence[str] = ("",)) -> None:
+        self._is_own = is_own
+        self._suffixes = suffixes
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
         """Resolve an output file's path, create its directory, and check that it is writable."""
@@ -100,6 +110,11 @@ class OutputFile(click.ParamType[Path]):
             self.fail(f"cannot create the directory {path.parent}: {error.strerror}", param, ctx)
         if path.is_dir() or not os.access(path if path.exists() else path.parent, os.W_OK):
             self.fail(f"{path} is not a writable file", param, ctx)
+        try:
+            for suffix in self._suffixes:
+                own_files.require_replaceable(Path(f"{path}{suffix}"), self._is_own)
+        except InputError as problem:
+            self.fail(str(problem), param, ctx)
         return path
 
 

@@ -34,6 +34,7 @@ from loadtest.availability.measurements import (
     save_measurements,
     update_measurements,
 )
+from loadtest.cli import review_outputs as outputs
 from loadtest.cli.drill.execution import progress_display
 from loadtest.cli.drill.exit_status import DrillCommand
 from loadtest.cli.drill.options import settled_option
@@ -177,6 +178,7 @@ def review(
     require("review")
     try:
         assumed, store = load_assumptions(assumptions), ReviewStore(out)
+        outputs.require_replaceable(out)
         if use_published:
             _refuse_measuring_options(settings)
             interrupted = False
@@ -284,7 +286,9 @@ def _report(
     folder = store.folder
     for warning in unused_overrides(modelled.subjects(results), assumed):
         click.echo(f"warning: {warning}", err=True)
+    outputs.require_replaceable(folder)  # again, because a review can take hours
     estimates, decision = page.write(results, assumed, folder)
+    outputs.record(folder)
     html, document = folder / page.PAGE, folder / page.DOCUMENT
     if show and as_json:
         click.echo(document.read_bytes())

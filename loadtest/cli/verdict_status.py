@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from deploy import own_files
 from loadtest.cli.params import GroupedCommand, OutputFile
 from loadtest.evidence.ruling import Ruling
 
@@ -24,6 +25,8 @@ EXIT_CODES: Final[Mapping[str, int]] = {
     Ruling.PASS: 0,
 }
 """By ruling, worst first."""
+
+_IS_JUNIT: Final = own_files.matching(r'(<\?xml[^>]*>\s*)?<testsuites name="kessai"')
 
 
 class JunitCommand(GroupedCommand):
@@ -60,5 +63,9 @@ def junit_option(unfinished_xml: Callable[[click.Context], str]) -> Callable[[_C
         return path
 
     return click.option(
-        "--junit", type=OutputFile(), is_eager=True, callback=reset, help="Write JUnit XML."
+        "--junit",
+        type=OutputFile(_IS_JUNIT),
+        is_eager=True,
+        callback=reset,
+        help="Write JUnit XML.",
     )

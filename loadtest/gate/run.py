@@ -27,6 +27,7 @@ from loadtest.gate.ramp import SaturationDetector
 from loadtest.gate.unfinished import Started, locked, read_started, reserving_space, running
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
+from loadtest.load.scenario.secret_options import hide_scenario_args
 from loadtest.runs.machine import sampling_machine
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.seal import VERDICT, versions, write_json
@@ -66,7 +67,7 @@ def run_load_test(
     """
     folder = Path(plan.history).parent
     started = datetime.datetime.now(JST).isoformat(timespec="seconds")
-    command = shlex.join(["kessai", *sys.argv[1:]])
+    command = hide_scenario_args(shlex.join(["kessai", *sys.argv[1:]]))
     manifest = Manifest("load", command, started, plan.seed, versions())
     cluster = target.attach(criteria)
     history = None

@@ -9,9 +9,10 @@ import signal
 import site
 import subprocess
 import sys
+import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, Self
 
@@ -87,6 +88,15 @@ def _locust_command(file: str, main: str = "locust") -> list[str]:
     return [*locust, str(folder / file)]
 
 
+@contextlib.contextmanager
+def _share_privately(content: bytes) -> Iterator[Path]:
+    """Yield a path at which only this user can read `content`. It ends with the process."""
+    with tempfile.TemporaryFile() as file:
+        file.write(content)
+        file.flush()
+        yield Path(f"/proc/{os.getpid()}/fd/{file.fileno()}")
+
+
 _SPARE_S: Final = 20.0
 """How long a run may exceed its planned duration."""
 
@@ -131,6 +141,9 @@ class Generator:
         folder.mkdir(parents=True, exist_ok=True)
         plan_file = folder / f"{prefix}load-plan.json"
         plan_file.write_bytes(plan.to_json())
+        self._files = contextlib.ExitStack()
+        if plan.scenario:  # the evidence lacks its source and options
+            plan_file = self._files.enter_context(_share_privately(msgspec.json.encode(plan)))
         self._on_progress = on_progress
         self.scenario_error = ""
         self.is_cut_short = False
@@ -250,6 +263,7 @@ class Generator:
             self._process.wait()
         self._close_stdin()
         self._reader.join(timeout=5)
+        self._files.close()
 
     def _close_stdin(self) -> None:
         """Close the pipe that carries commands to Locust, ignoring a broken pipe."""

@@ -321,6 +321,8 @@ def _duration_parser(unit: Unit, minimum: float) -> Callable[[str], float]:
 @events.init_command_line_parser.add_listener  # type: ignore[untyped-decorator]
 def _add_options(parser: Any) -> None:
     """Add Kessai's options to Locust's command line."""
+    # Locust's default is every interface, and whoever opens its page can send payments.
+    parser.set_defaults(web_host="127.0.0.1")
     parser.add_argument(
         "--pace",
         type=_duration_parser("s", 1e-6),

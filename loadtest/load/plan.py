@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import secrets
 import string
 from collections.abc import Sequence
@@ -62,6 +63,17 @@ class ScenarioFile(msgspec.Struct, frozen=True, omit_defaults=True):
 
     may_stop_users: bool = False
     """Whether a threshold for unsent requests decides about a user that stops early."""
+
+    log: str = ""
+    """Where a file with secret options prints. It is outside the evidence."""
+
+    sha256: str = ""
+    """The hash of the source. Only the evidence has it, in place of the source."""
+
+    def without_secrets(self) -> ScenarioFile:
+        """Return what the evidence may hold. An option's default in the source may be a secret."""
+        sha256 = hashlib.sha256(self.source.encode()).hexdigest()
+        return msgspec.structs.replace(self, source="", arguments=(), sha256=sha256)
 
 
 class SystemPlan(msgspec.Struct, frozen=True):
@@ -171,6 +183,8 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def to_json(self) -> bytes:
         """The content of `load-plan.json`, without the optional features that are not in use."""
         fields = msgspec.structs.asdict(self)
+        if self.scenario:
+            fields["scenario"] = self.scenario.without_secrets()
         used = {name: value for name, value in fields.items() if value or name not in _OPTIONAL}
         return msgspec.json.format(msgspec.json.encode(used), indent=2)
 

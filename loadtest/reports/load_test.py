@@ -23,6 +23,7 @@ from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate.unfinished import is_unsealed, lacks_only_verdict, read_unsealed
 from loadtest.load.replay.row_index import break_down_run
+from loadtest.load.scenario.secret_options import hide_scenario_args
 from loadtest.reports import page
 from loadtest.reports.build import report_result
 from loadtest.reports.compare import compare as compare_runs
@@ -73,6 +74,8 @@ def read(folder: Path, say: Callable[[str], None] = lambda text: None) -> LoadTe
 def _build(folder: Path, say: Callable[[str], None]) -> LoadTestReport:
     """Compute the report's tables and plots. Raises `EvidenceError` and `OSError`."""
     manifest, altered, criteria, result = _read_result(folder, say)
+    # Earlier releases recorded the options, and evidence is never changed.
+    manifest = msgspec.structs.replace(manifest, command=hide_scenario_args(manifest.command))
     target = bundle.read_target(folder)
     system, breakdown = target.system, result.latency_breakdown
     if LOAD_PLOTS in manifest.files and result.total and not altered:

@@ -83,6 +83,18 @@ def write(comparison: Comparison, out: Path) -> None:
     write_files(out, html(comparison), document(comparison))
 
 
+def write_beside_result(comparison: Comparison, out: Path, *, prints_json: bool) -> None:
+    """Write the report of a command that then prints its result, or an error.
+
+    With `prints_json`, an empty JSON file is left to the `>` or `tee` that has just opened it.
+    """
+    data = out.with_suffix(".json")
+    if prints_json and data.is_file() and not data.stat().st_size:
+        out.write_text(html(comparison), encoding="utf-8")
+    else:
+        write(comparison, out)
+
+
 def write_files(out: Path, page: str, json: bytes) -> None:
     """Write a rendered page to `out` and its JSON next to it. Raises `ValueError`."""
     if out.suffix.lower() == ".json":

@@ -22,7 +22,7 @@ from deploy.cli.params import Duration, Integer, Number
 from deploy.local.open import Kind
 from deploy.topology import PLAIN, Topology
 from loadtest.bench import clusters, output
-from loadtest.bench.plot import as_svg
+from loadtest.bench.plot import IS_PLOT, as_svg
 from loadtest.bench.rounds import Benchmark, Case, Mode, Schedule, Target
 from loadtest.bench.scale_out import scaled_targets
 from loadtest.bench.stage_timing import timing_targets
@@ -151,7 +151,7 @@ _SECONDS: Final = Duration(min_open=True)
     help="Milliseconds added to every fsync of the nodes, as by a drill's slow disk.",
 )
 @click.option("--isolate", is_flag=True, help="Run one cluster at a time, restarting every round.")
-@click.option("--plot", type=OutputFile(), help="Plot latency against throughput as SVG.")
+@click.option("--plot", type=OutputFile(IS_PLOT), help="Plot latency against throughput as SVG.")
 @json_option
 @removed_option("--front", "compare the CPU time per request of the leader and the echo")
 @removed_option("--away", _CATCH_UP)

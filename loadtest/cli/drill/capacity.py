@@ -98,7 +98,8 @@ def capacity(
         planned = _without_site_loss(planned)
     warn_if_busy()
     result = run_and_print(planned, console, rate=None, seed=seed)
-    page.write(compare([build(record.read(result.folder), ())]), out)
+    comparison = compare([build(record.read(result.folder), ())])
+    page.write_beside_result(comparison, out, prints_json=as_json)
     click.echo(f"Open the report: {out}", err=as_json)
     if as_json:
         click.echo(runs_as_json(planned, [result], result.verdict.ruling))

@@ -4,14 +4,25 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
+from deploy import own_files
 from deploy.cli import params
+from deploy.inputs.values import InputError
 from loadtest.cli.load_options import warn
 from loadtest.drills.definition.drill import Drill, find, likely_mistakes
-from loadtest.reports.own_files import find_foreign_file
+
+_IS_PAGE: Final = own_files.matching(
+    r'.*Kessai <span class="kind">(<span[^>]*>)?(Drill|Load test|Live demo) report<'
+)
+"""The reports of every release have this, so it must not change in `base.html` or `words.toml`.
+
+An incident's timeline and a design review share the layout and the title, but name another kind.
+"""
+
+_IS_DATA: Final = own_files.matching(r'\s*\{[^{]*"kind":\s*"kessai [^"]* report"')
 
 rate_option = click.option(
     "--rate",
@@ -59,14 +70,10 @@ class PagePath(click.ParamType[Path]):
             if nearest.is_dir() == (nearest == file) or not os.access(nearest, os.W_OK):
                 self.fail(f"cannot write {file}: check the type and permissions of {nearest}")
         try:
-            foreign = find_foreign_file(page)
-        except OSError as problem:
-            self.fail(f"cannot read {problem.filename}: {problem.strerror}")
-        if foreign:
-            self.fail(
-                f"{foreign} is not a Kessai report, and would be replaced; "
-                "choose another name, or move that file"
-            )
+            own_files.require_replaceable(page, _IS_PAGE)
+            own_files.require_replaceable(page.with_suffix(".json"), _IS_DATA, may_be_stdout=True)
+        except InputError as problem:
+            self.fail(str(problem))
         return page
 
 

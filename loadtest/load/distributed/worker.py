@@ -159,6 +159,8 @@ class Worker:
         plan = msgspec.json.decode(self._request(messages.PLAN, messages.RELEASE), type=LoadPlan)
         if self._system and (plan.scenario or not plan.system):  # its code would see the secrets
             raise ValueError("a worker with --system runs only that file")
+        if plan.scenario and not self._is_local:  # this worker's output is in no evidence
+            plan = replace(plan, scenario=replace(plan.scenario, log=""))
         if not plan.system or self._is_local:
             return plan
         log = STATE.absolute() / "system-logs" / f"{Path(plan.run).name}-{plan.worker_index}.log"

@@ -11,6 +11,8 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from loadtest.load.scenario.secret_options import hide_values
+
 BLOCKED_S: Final = 10
 
 _LIBRARIES: Final = (
@@ -33,17 +35,19 @@ class Failures:
     """Keeps the `first` failure of the scenario in the file `path`.
 
     Locust and gevent catch some exceptions, and threads have their own. Those are added here, and
-    the next `guard` raises them.
+    the next `guard` raises them. The text of a failure never has one of the `secrets`.
     """
 
     def __init__(self, path: str) -> None:
         self.first = ""
+        self.secrets: set[str] = set()
         self._path = path
         self._logged: BaseException | None = None
 
     def add(self, text: str) -> None:
         """Record a failure whose text starts with its location."""
-        self.first = self.first or text
+        path = self._path if text.startswith(self._path) else ""
+        self.first = self.first or path + hide_values(text.removeprefix(path), self.secrets)
 
     def add_exception(self, problem: BaseException) -> None:
         """Log and record an exception of the user's code."""

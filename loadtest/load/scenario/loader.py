@@ -83,7 +83,7 @@ class Scenario:
                 names = sorted(sys.modules.keys() - imported - {module.__name__})
                 modules = read_users_modules(sys.modules[name] for name in names)
                 master_check.check_sources({file.path: file.source, **modules})
-            options = runner.parse_options(file, plan)
+            options = runner.parse_options(file, plan, failures)
         self._runner = runner.ScheduledRunner(classes, options, plan, failures, master_check)
         with failures.guard(), _collect_exit_handlers(self._exit_handlers):
             self._runner.fire_init()

@@ -7,10 +7,12 @@ users. Import this module only after Locust's patches are turned off.
 from __future__ import annotations
 
 import math
+import sys
 import time
 from argparse import SUPPRESS, ArgumentParser, HelpFormatter, Namespace
 from collections import Counter
 from collections.abc import Callable, Collection
+from pathlib import Path
 from typing import Any, Final, NoReturn
 
 import locust
@@ -27,6 +29,8 @@ from loadtest.load.request_stats import RequestFailed, forget_old_seconds
 from loadtest.load.scenario.failures import Failures, ScenarioError, describe
 from loadtest.load.scenario.processes import MasterCheck
 from loadtest.load.scenario.refusals import NO_SHAPE
+from loadtest.load.scenario.secret_options import hide_values, list_possible_values, list_spellings
+from loadtest.load.user_environment import redirect_streams
 
 _CONTROL_FLOW: Final = (StopUser, InterruptTaskSet, RescheduleTask, RescheduleTaskImmediately)
 _DISTRIBUTED_EVENTS: Final = frozenset(
@@ -73,8 +77,11 @@ def install_events(failures: Failures, check: MasterCheck | None) -> None:
         setattr(locust.events, name, _StrictHook(failures, name, check))
 
 
-def parse_options(file: ScenarioFile, plan: LoadPlan) -> Namespace:
-    """Parse the scenario's options, and describe the plan in Locust's. Raises `ScenarioError`."""
+def parse_options(file: ScenarioFile, plan: LoadPlan, failures: Failures) -> Namespace:
+    """Parse the scenario's options, and describe the plan in Locust's. Raises `ScenarioError`.
+
+    From here on, the values of secret options reach neither `failures` nor the evidence's log.
+    """
 
     def refuse(status: int = 0, message: str | None = None) -> NoReturn:
         """Raise the parser's message, which would otherwise reach only the log."""
@@ -82,15 +89,24 @@ def parse_options(file: ScenarioFile, plan: LoadPlan) -> Namespace:
             listed = _describe_options(parser, defaults.keys() - _TAG_OPTIONS)
             raise ScenarioError(f"{file.path}: nothing was sent. --scenario-args takes:\n{listed}")
         reason = " ".join(message.rpartition("error: ")[2].split())
+        if secret_options:  # the value of a misspelt one is quoted as an unknown argument
+            values = list(list_possible_values(file.arguments))
+            reason = hide_values(reason, list_spellings(values))
         raise ScenarioError(f"{file.path}: --scenario-args: {reason}")
 
     parser: Any = argument_parser.get_parser(default_config_files=[])
     parser.exit = refuse
+    secret_options = [action for action in parser._actions if getattr(action, "is_secret", False)]
+    failures.secrets.update(list_spellings([action.default for action in secret_options]))
+    if secret_options and file.log:
+        _print_outside_evidence(Path(file.log))
     built_in = argument_parser.get_empty_argument_parser(default_config_files=[])
     argument_parser.setup_parser_arguments(built_in)  # type: ignore[no-untyped-call]
     defaults = vars(built_in.parse_args([]))
     defaults |= {name: parser.get_default(name) for name in _PLAIN_LOCUST_OPTIONS}
     options: Namespace = parser.parse_args(list(file.arguments))
+    for action in secret_options:
+        failures.secrets.update(list_spellings(getattr(options, action.dest, None)))
     for name in sorted(defaults.keys() - _TAG_OPTIONS):
         if getattr(options, name, None) not in (defaults[name], parser.get_default(name)):
             refuse(message=f"Locust's setting {name} has no effect; use kessai load's options")
@@ -100,6 +116,12 @@ def parse_options(file: ScenarioFile, plan: LoadPlan) -> Namespace:
     options.spawn_rate = float(plan.terminals)  # they all start at once
     options.run_time = math.ceil(plan.duration_s)
     return options
+
+
+def _print_outside_evidence(log: Path) -> None:
+    """Send this process's output to `log`. It may have a secret in any encoding."""
+    print(f"the scenario has secret options, so it prints to {log}", file=sys.stderr, flush=True)
+    redirect_streams(log)
 
 
 def _describe_options(parser: ArgumentParser, hidden: Collection[str]) -> str:
