@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -21,14 +22,15 @@ from kessai import main
 from tests.compatibility.command_line import kessai
 from tests.waiting import LIMIT_S
 
+DAY = "rrn,type,amount,response_code,business_date\n000000000001,SALE,100,00,20260105\n"
 FOREIGN = "our own notes\n"
-CLUSTER = "-t one-site-3node"
+CLUSTER = "-t own.toml"
 LOCUST_TABLES = "run_stats.csv run_stats_history.csv run_failures.csv run_exceptions.csv"
 
 WRITERS = {
     # A command's parameter: the arguments, and the files that they would write.
-    "acquirer daily-file --out": ("cards -t renewed-acquirers", "cards.csv"),
-    "acquirer reconcile --csv": ("day.csv -t renewed-acquirers --csv out.csv", "out.csv"),
+    "acquirer daily-file --out": ("cards -t acquirers.toml", "cards.csv"),
+    "acquirer reconcile --csv": ("day.csv -t acquirers.toml --csv out.csv", "out.csv"),
     "backup keygen file": ("key.txt", "key.txt"),
     "backup restore --out": (f"day.csv {CLUSTER} --out out", "out/a1/disk/settlement.db"),
     "bench --plot": ("--plot plot.svg", "plot.svg"),
@@ -92,23 +94,30 @@ def list_path_parameters(command: click.Command, path: str = "") -> Iterator[str
 
 
 @pytest.fixture(autouse=True)
-def in_empty_folder(tmp_path, monkeypatch):
+def in_own_folder(tmp_path, monkeypatch):
+    """Work beside topologies of clusters that do not exist, so that no real one is reached."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("deploy.cli.options.CLUSTERS", tmp_path / "clusters")
+    for name, built_in in (("own", "one-site-3node"), ("acquirers", "renewed-acquirers")):
+        text = (PROJECT / f"deploy/topologies/{built_in}.toml").read_text()
+        text = re.sub(r"(?m)^cluster = .*", 'cluster = "output-files"', text)
+        Path(f"{name}.toml").write_text(text.replace("127.0.0.1", "127.0.0.37"))
 
 
 def test_every_parameter_that_names_a_file_is_known_to_read_or_to_write():
     assert set(list_path_parameters(main)) - READERS == set(WRITERS)
 
 
-def write_inputs(parameter: str) -> None:
+def write_inputs(parameter: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Write the valid inputs without which a command would stop for another reason."""
-    topologies = PROJECT / "deploy/topologies"
-    Path("day.csv").write_text("rrn,amount\n000000000001,100\n")
-    Path("notices.toml").write_text("")
-    postgres = '\n[postgres]\ndsn = "host=127.0.0.1 port=1 dbname=kessai user=kessai"\n'
-    Path("postgres.toml").write_text((topologies / "one-site-3node.toml").read_text() + postgres)
+    Path("day.csv").write_text(DAY)
+    Path("notices.toml").write_text('[smtp]\nhost = "127.0.0.37"\nsender = "a@example.com"\n')
+    postgres = '\n[postgres]\ndsn = "host=127.0.0.37 port=1 dbname=kessai user=kessai"\n'
+    Path("postgres.toml").write_text(Path("own.toml").read_text() + postgres)
     if parameter.startswith("bundle"):
-        Path("hosts.toml").write_text((topologies / "staging.toml").read_text())
+        monkeypatch.setattr("deploy.cli.bundle.CLUSTERS", Path("clusters").absolute())
+        monkeypatch.setattr("deploy.local.etcd.update", lambda **_: None)  # it would download
+        Path("hosts.toml").write_text((PROJECT / "deploy/hosts/staging.toml").read_text())
         assert kessai("certificates", "create", "-t", "hosts.toml").exit_code == 0
 
 
@@ -116,8 +125,8 @@ def write_inputs(parameter: str) -> None:
     ("parameter", "name"),
     [(parameter, name) for parameter, (_, names) in WRITERS.items() for name in names.split()],
 )
-def test_command_refuses_to_replace_a_foreign_file(parameter, name):
-    write_inputs(parameter)
+def test_command_refuses_to_replace_a_foreign_file(parameter, name, monkeypatch):
+    write_inputs(parameter, monkeypatch)
     file = Path(name)
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(FOREIGN)
@@ -179,7 +188,7 @@ def test_empty_file_and_device_may_be_written():
     for file in (Path("empty"), Path(os.devnull), Path("missing")):
         own_files.require_replaceable(file, lambda _: False)
     own_files.record(Path(os.devnull))
-    assert os.listdir() == ["empty"]
+    assert not Path(os.devnull).with_name(own_files.CHECKSUMS).exists()
 
 
 def test_edit_is_noticed_through_a_link_and_in_a_moved_folder():
@@ -203,7 +212,7 @@ def test_output_that_is_also_the_standard_output_is_refused_in_json():
 
 
 def test_failure_after_the_result_adds_no_second_document():
-    Path("day.csv").write_text("rrn,amount\n000000000001,100\n")
+    Path("day.csv").write_text(DAY)
     result = kessai("validate", "day.csv", "--write-map", "missing/map.toml", "--json")
     assert (result.exit_code, "missing/map.toml" in result.stderr) == (1, True)
     assert json.loads(result.stdout)[0]["file"] == "day.csv"

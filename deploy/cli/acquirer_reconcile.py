@@ -7,7 +7,6 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import datetime
-from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
@@ -194,15 +193,13 @@ def _exit_without_result() -> Iterator[None]:
 def _open_output(path: Path) -> Iterator[IO[str]]:
     """Open a private CSV file for writing, and remove it again unless the block completes."""
     try:
-        output = open(
-            path, "w", encoding="utf-8", newline="", opener=partial(os.open, mode=PRIVATE)
-        )
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, PRIVATE)
     except OSError as problem:
         raise InputError(f"--csv: cannot write {path}: {problem.strerror}") from problem
     try:
-        with output:
+        with open(descriptor, "w", encoding="utf-8", newline="") as output:
             if path.is_file():  # it may be an earlier one, with another mode
-                os.fchmod(output.fileno(), PRIVATE)
+                os.fchmod(descriptor, PRIVATE)
             yield output
     except BaseException:
         if path.is_file() and not path.is_symlink():

@@ -7,8 +7,8 @@ from click.testing import CliRunner
 from kessai import main
 
 
-def kessai(*arguments):
-    return CliRunner().invoke(main, list(map(str, arguments)), catch_exceptions=False)
+def kessai(*arguments, typed=None):
+    return CliRunner().invoke(main, list(map(str, arguments)), typed, catch_exceptions=False)
 
 
 def run_in_process(*arguments):

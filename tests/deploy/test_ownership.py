@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import pytest
 
-from deploy.ownership import hand_back, permission_advice, take_over
+from deploy.ownership import hand_back, permission_advice, protect_state, take_over
 
 USER = 1000
 RETURNED = (
@@ -80,3 +80,24 @@ def test_advice_names_the_folder_only_if_it_is_roots_state(checkout, monkeypatch
 
     assert f"chown -R {USER}:{os.getegid()} {checkout}/.kessai/clusters/renewed`" in advice(KEPT[0])
     assert advice(RETURNED[0]) == advice("keys/root.pem") == ""
+
+
+def test_state_directory_is_created_private_and_an_open_one_is_closed(tmp_path):
+    state = tmp_path / "home/state"
+    protect_state(state)
+    assert state.stat().st_mode & 0o777 == 0o700
+    state.chmod(0o755)
+    protect_state(state)
+    assert state.stat().st_mode & 0o777 == 0o700
+
+
+def test_roots_group_may_pass_through_a_state_directory_that_was_handed_back(checkout, monkeypatch):
+    stat = os.stat
+
+    def stat_with_roots_group(path, **options):
+        found = stat(path, **options)
+        return os.stat_result((*found[:5], 0, *found[6:]))
+
+    monkeypatch.setattr(os, "stat", stat_with_roots_group)
+    hand_back(checkout / ".kessai", checkout)
+    assert (checkout / ".kessai").stat().st_mode & 0o777 == 0o710

@@ -84,7 +84,7 @@ def test_N4_reference_numbers_increase_across_restores_after_an_asynchronous_fai
     checkout.shell(
         "./kessai up -t legacy-2node && ./kessai backup keygen backup-key.txt > recipient.txt"
     )
-    cluster, restore = checkout.cluster("legacy"), f"{RESTORE} -t legacy-2node"
+    cluster, restore = checkout.cluster("legacy"), f"{RESTORE} -t legacy-2node --confirm legacy"
     pay(cluster)
     checkout.shell(BACKUP)
     before_failover = format_time(wall_ms())
@@ -106,7 +106,7 @@ def test_N4_reference_numbers_increase_when_a_postgres_dump_is_restored_again(
         checkout.shell("./kessai pay --service credit --amount 100 -t database.toml")
         checkout.shell("./kessai database dump ledger.dump --retire --yes -t database.toml")
         checkout.shell("./kessai down -t database.toml")
-    restore = "./kessai backup restore ledger.dump --replace -t one-site-3node"
+    restore = "./kessai backup restore ledger.dump --replace -t one-site-3node --confirm one-site"
     checkout.shell(restore)
     cluster = checkout.cluster("one-site")
     first = pay(cluster)

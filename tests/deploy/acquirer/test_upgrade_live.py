@@ -192,6 +192,6 @@ def test_upgrade_from_e60fadf_keeps_the_zeros_in_field_90(checkout, topology, ho
     if has_backups:
         restore = "./kessai backup restore backups -i key -t unchanged.toml --replace"
         assert "original_time = false" in checkout.shell(restore, status=1)
-        checkout.shell(f"{restore} --send-original-time")
+        checkout.shell(f"{restore} --send-original-time --confirm one-site")
         assert not gets_zeros("RESTORED")
         checkout.shell("./kessai down")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 
 import pytest
@@ -46,7 +47,9 @@ def test_wiped_hosts_are_restored_from_the_service_units_backup(tmp_path):
         lab.on("h1", "rm -r /var/lib/kessai/a1 /var/lib/kessai/e1")
         assert "there is data on a2, a3, e2, e3" in lab.kessai(*restore, check=False).stderr
 
-        assert lab.json(*restore, "--replace")["revocations"] == 1
+        refusal = lab.kessai(*restore, "--replace", "--confirm", "", check=False).stderr
+        cluster = re.search(r"--confirm (\S+)", refusal)[1]  # the hosts' disks cannot be compared
+        assert lab.json(*restore, "--replace", "--confirm", cluster)["revocations"] == 1
         lab.kessai("inquire", payment["key"])
         lab.kessai("pay", "--service", "credit", "--amount", "200")
         lab.kessai("audit")

@@ -45,9 +45,9 @@ def local(harness, monkeypatch):
     for node in ("a1", "a2"):
         (data / node).mkdir(parents=True)
 
-    def restore(*arguments, source=harness.url):
+    def restore(*arguments, source=harness.url, typed=None):
         options = ("-i", harness.key, "--scratch", harness.root, "--json", "-t", "one-site-3node")
-        result = kessai("backup", "restore", source, *options, *arguments)
+        result = kessai("backup", "restore", source, *options, *arguments, typed=typed)
         return result.exit_code, json.loads(result.stdout)
 
     return SimpleNamespace(data=data, restore=restore)
@@ -138,9 +138,32 @@ def test_restore_with_replace_lists_payments_that_only_the_replaced_disks_have(h
     assert (status, listed(result)) == (0, [("record", sale(2).key), ("record", sale(3).key)])
     assert not list(local.data.parent.glob("data-aside-*"))
     (local.data / "a2/disk/settlement.db").write_bytes(b"rotten" * 1000)
-    status, result = local.restore("--replace")
+    status, result = local.restore("--replace", "--confirm", "one-site")
     assert (status, listed(result)) == (0, [("record", sale(2).key)])
     assert "a2" in result["unlisted"][0]
+
+
+def test_restore_with_replace_drops_an_approved_payment_only_with_the_clusters_name(harness, local):
+    harness.pay()
+    harness.stop("a1", "a2")
+    shutil.copytree(harness.root / "a1", local.data / "a1", dirs_exist_ok=True)
+    disk = local.data / "a1/disk/settlement.db"
+    before = disk.read_bytes(), harness.repository.restores()
+    for options, typed in [((), None), ((), "yes\n"), (("--confirm", "other"), "one-site\n")]:
+        status, result = local.restore("--replace", *options, typed=typed)
+        assert (status, "--confirm one-site" in result["error"]["message"]) == (1, True)
+    assert (disk.read_bytes(), harness.repository.restores()) == before
+    assert not list(local.data.parent.glob("given-up/*"))
+    status, result = local.restore("--replace", typed="one-site\n")
+    assert (status, listed(result)) == (0, [("record", sale(2).key)])
+    assert Path(result["left_out"]["path"]).stat().st_mode & 0o077 == 0
+
+
+def test_restore_with_replace_asks_if_it_cannot_read_the_replaced_disk(local):
+    assert local.restore("--replace")[0] == 0
+    (local.data / "a1/disk/settlement.db").write_bytes(b"rotten" * 1000)
+    status, result = local.restore("--replace")
+    assert (status, "--confirm" in result["error"]["message"]) == (1, True)
 
 
 @pytest.mark.parametrize("source", ["backup", "snapshot file"])

@@ -204,7 +204,8 @@ def test_start_failure_after_a_restore_is_not_reported_as_a_failed_restore(
     monkeypatch.setattr(hosts, "running", tuple)
     monkeypatch.setattr(hosts, "read_json", lambda *_: b'{"watcher/noc": "2026-01-01T00:00:00Z"}')
     source = (FIXTURE, "-i", KEY, "--read-only", "--scratch", hosts.root)
-    result = kessai("backup", "restore", *source, "--replace", "-t", hosts.root / "t.toml")
+    replacing = ("--replace", "--confirm", hosts.topology.cluster)
+    result = kessai("backup", "restore", *source, *replacing, "-t", hosts.root / "t.toml")
     assert result.exit_code == 1
     assert re.search(r"extra exited.*4 records up to 20.*Do not restore again", result.stderr, re.S)
     assert len(publish.call_args.args[1]) == 2  # the backup's and the hosts'

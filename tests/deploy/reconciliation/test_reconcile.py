@@ -305,6 +305,14 @@ def test_csv_output_keeps_text_from_becoming_numbers_or_formulas(day, run, tmp_p
     assert (found["rrn"], found["merchant"], found["terminal"]) == ("'000000012E00", "'=1+1", "'@T")
 
 
+def test_csv_output_is_private_and_is_replaced_until_it_is_edited(day, run, tmp_path):
+    out = tmp_path / "findings.csv"
+    assert [run(day, "--csv", str(out)).exit_code for _ in range(2)] == [0, 0]
+    assert out.stat().st_mode & 0o077 == 0
+    out.write_bytes(edited := out.read_bytes() + b"asked the bank\r\n")
+    assert (run(day, "--csv", str(out)).exit_code, out.read_bytes()) == (2, edited)
+
+
 def test_csv_option_refuses_to_overwrite_the_input(day, run, tmp_path):
     assert run(day, "--csv", str(path := tmp_path / "daily.csv")).exit_code == 2
     assert path.read_text().startswith(HEADER)
