@@ -178,7 +178,7 @@ def review(
     require("review")
     try:
         assumed, store = load_assumptions(assumptions), ReviewStore(out)
-        outputs.require_replaceable(out)
+        outputs.require_replaceable(out, with_measurements=not use_published)
         if use_published:
             _refuse_measuring_options(settings)
             interrupted = False

@@ -15,12 +15,13 @@ _IS_CONCLUSION: Final = own_files.matching(r"\*\*[^\n]+\*\*\n")
 _IS_TABLES: Final = own_files.matching(r"table,row,column,[a-z,]+,remark\r?\n")
 
 
-def require_replaceable(folder: Path) -> None:
+def require_replaceable(folder: Path, *, with_measurements: bool = False) -> None:
     """Raise `InputError` if a review would replace anything but its own unedited files."""
     document = folder / "review.json"
     own_files.require_replaceable(document, _IS_DOCUMENT, may_be_stdout=True)  # it is what prints
     own_files.require_replaceable(folder / "review.html", _IS_PAGE)
-    own_files.require_replaceable(folder / MEASUREMENTS, _IS_MEASUREMENTS)
+    if with_measurements:
+        own_files.require_replaceable(folder / MEASUREMENTS, _IS_MEASUREMENTS)
     own_files.require_replaceable(folder / "decision.csv", _IS_TABLES)
     # Any Markdown may start with a bold line.
     own_files.require_replaceable(

@@ -169,7 +169,7 @@ def test_the_runbook_restores_the_history_after_a_forced_failover(checkout, book
     with terminal(cluster, "T1") as client:
         late = client.sale(300, "tok-demo-0001")
     assert "is running" in checkout.shell(f"{RESTORE} --replace", status=1)
-    book.run(3)
+    book.run(3, typed="renewed\n")
     with terminal(cluster, "T2") as client:
         assert client.inquire(kept.key)
         assert not client.inquire(discarded.key)

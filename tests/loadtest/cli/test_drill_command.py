@@ -389,7 +389,7 @@ def test_an_interrupted_batch_reports_the_remaining_drills_as_errors(tmp_path, m
 
 @pytest.mark.parametrize("arguments", [("tea-break",), ("demo", "--rate=x"), ("demo", "--mix=no")])
 def test_a_drill_that_cannot_start_replaces_an_earlier_junit_result(tmp_path, arguments):
-    (tmp_path / "j.xml").write_text('<testsuites errors="0"/>')
+    (tmp_path / "j.xml").write_text('<testsuites name="kessai" errors="0"/>')
     assert kessai("run", *arguments, "--junit", str(tmp_path / "j.xml")).exit_code == 3
     assert ElementTree.parse(tmp_path / "j.xml").getroot().get("errors") == "1"
 

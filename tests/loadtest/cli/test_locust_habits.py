@@ -39,7 +39,7 @@ def test_typo_still_gets_its_spelling(scenario):
 @pytest.mark.parametrize("arguments", ["--typo 1 --junit {}", "--junit={} --json=1"])
 def test_unreadable_option_leaves_no_earlier_junit_result(command, status, arguments, tmp_path):
     junit = tmp_path / "result.xml"
-    junit.write_text("an earlier pass")
+    junit.write_text('<testsuites name="kessai" errors="0"/>')
     assert kessai(*command.split(), *arguments.format(junit).split()).exit_code == status
     assert "see its output" in junit.read_text()
 

@@ -98,7 +98,7 @@ def test_write_publishes_the_chosen_runs_without_paths_and_keeps_other_failover_
     names = {each.name for each in load_measurements(command.SHIPPED)}
     assert {"one-site-3node", "renewed-5node", "postgres-two-sites"} <= names
     assert review(new := store.folder / "new", "--published").exit_code == 0
-    written = {"review.html", "review.json", "decision.md", "decision.csv"}
+    written = {".kessai-written", "review.html", "review.json", "decision.md", "decision.csv"}
     assert {path.name for path in new.iterdir()} == written
 
 
