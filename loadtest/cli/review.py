@@ -33,6 +33,7 @@ from loadtest.availability.measurements import (
     save_measurements,
     update_measurements,
 )
+from loadtest.cli import review_outputs as outputs
 from loadtest.cli.drill.execution import progress_display
 from loadtest.cli.drill.exit_status import DrillCommand
 from loadtest.cli.drill.options import settled_option
@@ -178,6 +179,7 @@ def review(
 
     try:
         assumed, store = load_assumptions(assumptions), ReviewStore(out)
+        outputs.require_replaceable(out, with_measurements=not use_published)
         if use_published:
             _refuse_measuring_options(settings)
             interrupted = False
@@ -285,7 +287,9 @@ def _report(
     from loadtest.review import choice_file, page, terminal  # they need the extra
 
     folder = store.folder
+    outputs.require_replaceable(folder)  # again, because a review can take hours
     estimates, decision = page.write(results, assumed, folder)
+    outputs.record(folder)
     html, document = folder / page.PAGE, folder / page.DOCUMENT
     if show and as_json:
         click.echo(document.read_bytes())

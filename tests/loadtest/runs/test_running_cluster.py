@@ -88,7 +88,7 @@ def test_check_reads_about_as_many_rows_as_the_run_has_written(tmp_path, monkeyp
         with other_traffic(cluster.topology, tmp_path):
             start = collect.attach(cluster)
             evidence = load_and_gather(cluster, tmp_path / "run", start)
-        entries = leader_of(cluster.statuses()).applied_index - start
+        entries = leader_of(cluster.statuses()).applied_index - start.index
     records = sum(len(each.records) for each in evidence.ledgers)
     assert records <= read["read_range"] < 3 * records
     assert read["read_log"] < 3 * (2 * entries + 20)
@@ -125,9 +125,9 @@ def test_run_whose_start_was_pruned_from_the_log_is_checked_with_the_rest(tmp_pa
     with started(tmp_path, replace(topology, limits=limits)) as cluster:
         start = collect.attach(cluster)
         with other_traffic(cluster.topology, tmp_path):
-            until(lambda: all(e and e.prune_index > start for e in cluster.statuses().values()))
+            until(lambda: all(e and e.prune_index > start.index for e in cluster.statuses().values()))
             evidence = load_and_gather(cluster, tmp_path / "run", start)
-    assert all(each.meta.prune_index > start and each.entries for each in evidence.ledgers)
+    assert all(each.meta.prune_index > start.index and each.entries for each in evidence.ledgers)
 
 
 @pytest.fixture(scope="module")
