@@ -176,9 +176,9 @@ class Payments(Protocol):
         ...
 
     async def read_interim_totals(self, terminal: str, service: int) -> Interim | Refusal:
-        """Return a terminal's open totals from this replica (R2); `service` 0 means all.
+        """Return a terminal's open totals with a linearizable read (R2); `service` 0 means all.
 
-        Returns a `Refusal` if a service window blocks the read. Raises `StorageDown`.
+        Returns a `Refusal` if a service window blocks the read. Raises what `inquire` raises.
         """
         ...
 
@@ -189,6 +189,13 @@ class Payments(Protocol):
 
 class Engine(Payments, Protocol):
     """The payment calls, and those of operators and acquirer links."""
+
+    async def require_current(self) -> None:
+        """Return once this node's reads have every payment that was acknowledged before (R1).
+
+        Raises what `inquire` raises.
+        """
+        ...
 
     async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
         """Run a full or incremental ledger audit at exactly `at_index` (0: now).

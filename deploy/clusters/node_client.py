@@ -148,6 +148,12 @@ class Control:
         with _rpc_errors(self.endpoint):
             return node_status(self.begin_status(timeout_s).result())
 
+    def confirm_leader(self, timeout_s: float) -> NodeStatus:
+        """Return the leader's status, once its quorum has confirmed that it still leads (R1)."""
+        request = control_pb2.StatusRequest(require_current=True)
+        with _rpc_errors(self.endpoint):
+            return node_status(self._stub.Status(request, timeout=timeout_s))
+
     def begin_status(self, timeout_s: float) -> Any:
         """Starts a Status call and returns its future. Pass the result to `node_status`."""
         return self._stub.Status.future(control_pb2.StatusRequest(), timeout=timeout_s)

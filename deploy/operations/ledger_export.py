@@ -44,6 +44,8 @@ def open_current_ledger(
     """
     statuses = poll_nodes(endpoints, _STATUS_TIMEOUT_S)
     leader = _require_leader(statuses)
+    with Control(endpoints[leader.node]) as control:
+        control.confirm_leader(_STATUS_TIMEOUT_S)  # a replaced leader lacks the newest payments
     node = _find_current_follower(endpoints, statuses, leader) or leader.node
 
     def export(selection: Selection | None) -> Iterator[str]:

@@ -166,7 +166,7 @@ class SalesSource:
             if not (endpoint := self._leader):
                 break
             with suppress(ControlError), self._connect(endpoint) as control:
-                if leader := leader_of({"": control.status(_CONFIRM_TIMEOUT_S)}):
+                if leader := leader_of({"": control.confirm_leader(_CONFIRM_TIMEOUT_S)}):
                     return 0 if leader.role == WRITER else leader.applied_index
             self._expires = 0.0
         return None

@@ -27,7 +27,6 @@ from node.ledger.tables import (
 DECISIONS_PER_CALL: Final = 200
 REASON_LENGTH_MAX: Final = 200
 
-_ANY_KEY: Final = "held"  # an inquiry for any key shows that this replica is current
 _ROWS_PER_READ: Final = 64
 
 
@@ -101,14 +100,14 @@ class HeldMessages:
 
     async def read(self) -> AsyncIterator[list[HeldMessage]]:
         """Yield all held messages, in batches."""
-        await self._engine.inquire(_ANY_KEY)  # a stale replica must not report that none is held
+        await self._engine.require_current()  # a stale replica must not report that none is held
         terminals = await self._engine.find_open_outboxes()
         async for rows in self._read_rows(Table.OUTBOX, terminals):
             yield [each for row in rows for each in self._list_held(row)]
 
     async def read_decisions(self) -> AsyncIterator[list[PastDecision]]:
         """Yield all decisions of operators, in batches."""
-        await self._engine.inquire(_ANY_KEY)
+        await self._engine.require_current()
         async for rows in self._read_rows(Table.DECISION, await self._engine.list_decisions()):
             yield [
                 PastDecision(

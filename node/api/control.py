@@ -106,6 +106,8 @@ def build_handler(
 
 async def _status(engine: Engine, request: pb.StatusRequest) -> pb.NodeStatus:
     """Handle the `Control.Status` RPC: return this node's current status."""
+    if request.require_current:
+        await engine.require_current()
     reply = engine.status()
     reply.wall_ms = wall_ms()
     return reply

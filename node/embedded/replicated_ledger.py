@@ -182,13 +182,17 @@ class ReplicatedLedger:
         silent_ms = self._replica.leader_silent_ms(self.driver.now_ms()) if probe else 0
         raise NotLeader(endpoint, silent_ms)
 
+    def _require_room_for_read(self) -> None:
+        """Raise `Overloaded` if too many reads wait for a command or for the quorum."""
+        if len(self._pending_requests) + self._inquiries >= READS_BOUND:
+            raise Overloaded()
+
     async def inquire(self, key: str) -> InquiryResult:
         """Look up an idempotency key with a linearizable read (R1)."""
         if key == PROBE_KEY and self._is_leaving_slow_site():
             raise SlowStorage()  # at once: a read may wait for the slow disks
         self._require_serving(probe=key == PROBE_KEY)
-        if len(self._pending_requests) + self._inquiries >= READS_BOUND:
-            raise Overloaded()
+        self._require_room_for_read()
         self._inquiries += 1
         try:
             await self.batcher.wait_for_key(key)  # what is in flight here must not be denied (C5)
@@ -202,6 +206,12 @@ class ReplicatedLedger:
             lambda: (self._store.inquire(key), self._store.horizon())
         )
         return InquiryResult(record, commit_index, horizon)
+
+    async def require_current(self) -> None:
+        """Return once this node's reads have every payment that was acknowledged before (R1)."""
+        self._require_serving()
+        self._require_room_for_read()
+        await self.confirm_leadership()
 
     def confirm_leadership(self) -> asyncio.Future[None]:
         """Return a future that resolves once a ledger read is linearizable (R1).
@@ -243,7 +253,8 @@ class ReplicatedLedger:
             self._client_reads -= 1
 
     async def read_interim_totals(self, terminal: str, service: int) -> Interim | Refusal:
-        """Return a terminal's totals since its last close, from this replica (R2)."""
+        """Return a terminal's totals since its last close, with a linearizable read (R2)."""
+        await self.require_current()
         return await self._read_for_client(self._store.read_interim_totals, terminal, service)
 
     async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import aclosing
+from contextlib import AbstractContextManager, aclosing
 from pathlib import Path
 from time import perf_counter
 from typing import Any, TypeVar
@@ -26,6 +26,7 @@ from node.command_queue import Answer
 from node.engine import (
     RECENT_BATCHES_KEPT,
     AuditUnavailable,
+    EngineError,
     InquiryResult,
     StorageDown,
     recent_batches_reply,
@@ -36,7 +37,7 @@ from node.ledger.commands import Command, Receipt, count_settled, newest_format
 from node.ledger.contracts import interim_refusal
 from node.ledger.horizon import read_horizon
 from node.ledger.tables import LedgerStorage, Table
-from node.postgres import schema, snapshot_worker
+from node.postgres import sales, schema, snapshot_worker
 from node.postgres.alarms import DAMAGED, Alarms
 from node.postgres.committer import Committer, damaged
 from node.postgres.connection import check_dsn
@@ -49,6 +50,7 @@ from node.postgres.scans import TableScanner
 from node.postgres.writer import Transaction, Writer
 from node.settings import Postgres, Settings
 from node.stages import BatchTiming
+from node.storage.sales import MerchantDay
 from node.storage.selection import Selection
 from node.telemetry import Telemetry
 from node.time_correction import submit_correction
@@ -70,6 +72,7 @@ class PostgresLedger:
         extend_status: Callable[[NodeStatus], None],
     ) -> None:
         """`record(kind, detail)` logs an event. Raises `DatabaseError` for a malformed DSN."""
+        self._loop = asyncio.get_running_loop()
         self._settings = settings
         self._database = database
         check_dsn(database.dsn)
@@ -141,6 +144,10 @@ class PostgresLedger:
             return await self.table_scanner.find(dsn, table, stays_connected=sweeps_often)
         except DatabaseError as problem:
             raise StorageDown(str(problem)) from problem
+
+    async def require_current(self) -> None:
+        """Commit an empty transaction, which a deposed primary cannot do."""
+        await self.committer.fetch()
 
     async def inquire(self, key: str) -> InquiryResult:
         """Look up an idempotency key in a committed transaction."""
@@ -247,13 +254,34 @@ class PostgresLedger:
             async for message in job:
                 yield message.lines
 
-    def export_selection(self, wanted: Selection) -> AsyncIterator[list[str]]:
+    async def export_selection(self, wanted: Selection) -> AsyncIterator[list[str]]:
         """Stream a selection of the records as chunks of JSON lines, from a standby if possible."""
-        return snapshot_worker.export_selection(self._database.dsn, wanted, self._settings.node)
+        dsn, primary_dsn = self._database.dsn, await self._find_primary()
+        job = snapshot_worker.export_selection(dsn, primary_dsn, wanted, self._settings.node)
+        async with aclosing(job):
+            async for lines in job:
+                yield lines
+
+    def open_sales_day(self, merchant: str, day: int) -> AbstractContextManager[MerchantDay]:
+        """Open a merchant's business day, from a standby if possible. Raises `DatabaseError`.
+
+        It blocks, and is the only method that must be called from another thread.
+        """
+        search = asyncio.run_coroutine_threadsafe(self._find_primary(), self._loop)
+        try:
+            primary_dsn = search.result(self._database.timeout_ms / 1000)
+        except (EngineError, TimeoutError):
+            primary_dsn = ""
+        return sales.open_day(self._database.dsn, primary_dsn, merchant, day)
+
+    async def _find_primary(self) -> str:
+        """Return the DSN of the server on which a commit succeeds now. Raises `EngineError`."""
+        await self.require_current()
+        return self._writer.primary_dsn
 
     def status(self) -> NodeStatus:
         """Build this node's status, including its database alarms."""
-        now = asyncio.get_running_loop().time()
+        now = self._loop.time()
         status = NodeStatus(
             node=self._settings.node,
             site=self._settings.site,

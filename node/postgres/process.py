@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -19,7 +18,6 @@ from node.api import control, held, retention, sales
 from node.api.linked_peers import LinkedPeers
 from node.postgres.errors import DatabaseError
 from node.postgres.ledger import PostgresLedger
-from node.postgres.sales import open_day
 from node.serving import NodeRuntime
 from node.settings import Peer, Postgres, Settings
 from node.telemetry import Telemetry
@@ -109,12 +107,11 @@ class PostgresNode:
         runtime, settings, engine = self._runtime, self._settings, self._engine
         payments = self._acquirers if settings.acquirers else engine
         nodes: list[Settings | Peer] = [settings, *settings.others]
-        read_day = partial(open_day, self._database.dsn)
         handlers = [
             control.build_handler(engine, engine.export_selection),
             held.build_handler(self._acquirers.held, self._tls),
             retention.build_handler(engine, self._settings.limits.test_retention),
-            sales.build_handler(read_day, (DatabaseError,), self._tls),
+            sales.build_handler(engine.open_sales_day, (DatabaseError,), self._tls),
         ]
         for server in (
             runtime.bind_payment_server(engine, payments, self._telemetry, relay=None, nodes=nodes),

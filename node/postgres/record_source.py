@@ -46,9 +46,11 @@ SELECT id, (SELECT key FROM payments WHERE key > id || '.' || %(date)s || '.'
 FROM found WHERE id IS NOT NULL LIMIT %(rows)s"""
 
 
-def export_selection(dsn: str, wanted: Selection, node: str) -> Generator[list[str]]:
+def export_selection(
+    dsn: str, primary_dsn: str, wanted: Selection, node: str
+) -> Generator[list[str]]:
     """Export from a standby that is current, or else from the primary. Raises `DatabaseError`."""
-    with connect_for_reading(dsn) as (connection, may_be_behind):
+    with connect_for_reading(dsn, primary_dsn) as (connection, may_be_behind):
         if may_be_behind:
             raise DatabaseError("no primary responds, so the standby's ledger may be behind")
         try:

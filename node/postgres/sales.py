@@ -11,10 +11,10 @@ from node.storage.sales import MerchantDay
 
 
 @contextmanager
-def open_day(dsn: str, merchant: str, day: int) -> Iterator[MerchantDay]:
+def open_day(dsn: str, primary_dsn: str, merchant: str, day: int) -> Iterator[MerchantDay]:
     """Open a merchant's business day on a standby or the primary. Raises `DatabaseError`."""
     with (
-        connect_for_reading(dsn) as (connection, may_be_behind),
+        connect_for_reading(dsn, primary_dsn) as (connection, may_be_behind),
         snapshot_on(connection) as snapshot,
         closing(snapshot.payments_of(merchant, day)) as records,
     ):

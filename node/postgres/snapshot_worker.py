@@ -35,31 +35,37 @@ class Message(msgspec.Struct, omit_defaults=True):
     failure: str = ""
 
 
-async def export_selection(dsn: str, wanted: Selection, node: str) -> AsyncGenerator[list[str]]:
+async def export_selection(
+    dsn: str, primary_dsn: str, wanted: Selection, node: str
+) -> AsyncGenerator[list[str]]:
     """Yield the export of a selection in chunks. Raises `StorageDown`."""
     if wanted == Selection(keys=wanted.keys):  # far less work than starting a process
         try:
-            chunks = record_source.export_selection(dsn, wanted, node)
+            chunks = record_source.export_selection(dsn, primary_dsn, wanted, node)
             yield await asyncio.to_thread(lambda: [line for chunk in chunks for line in chunk])
         except DatabaseError as problem:
             raise StorageDown(str(problem)) from problem
         return
-    async with aclosing(run("export", dsn, node, wanted)) as job:
+    async with aclosing(run("export", primary_dsn, node, wanted, dsn)) as job:
         async for message in job:
             yield message.lines
 
 
 async def run(
-    kind: Literal["audit", "export"], dsn: str, node: str, wanted: Selection | None = None
+    kind: Literal["audit", "export"],
+    primary_dsn: str,
+    node: str,
+    wanted: Selection | None = None,
+    dsn: str = "",
 ) -> AsyncGenerator[Message]:
     """Start an audit or export in a child process, and yield its messages.
 
-    Closing the generator kills the child.
-    Raises `StorageDown`.
+    Only a selection may be read from another server, which is one of `dsn`.
+    Closing the generator kills the child. Raises `StorageDown`.
     """
     try:
         child = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", __name__, kind, dsn, node),
+            *(sys.executable, "-m", __name__, kind, primary_dsn, node, dsn),
             cwd=Path(__file__).parents[2],
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
@@ -86,19 +92,19 @@ async def run(
         await child.communicate()
 
 
-def main(kind: str, dsn: str, node: str) -> None:
+def main(kind: str, primary_dsn: str, node: str, dsn: str = "") -> None:
     """Run an audit or export in the child process, and print its messages as JSON lines."""
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     os.nice(NICENESS)
     try:
         if kind == "audit":
-            _print_message(Message(report=snapshot.audit(dsn, Progress(_send_progress))))
+            _print_message(Message(report=snapshot.audit(primary_dsn, Progress(_send_progress))))
         elif request := sys.stdin.buffer.read():
             wanted = msgspec.json.decode(request, type=Selection)
-            for chunk in record_source.export_selection(dsn, wanted, node):
+            for chunk in record_source.export_selection(dsn, primary_dsn, wanted, node):
                 _print_message(Message(lines=chunk))
         else:
-            lines = snapshot.export(dsn, node)
+            lines = snapshot.export(primary_dsn, node)
             while chunk := list(islice(lines, EXPORT_LINES)):
                 _print_message(Message(lines=chunk))
     except DatabaseError as problem:

@@ -30,7 +30,6 @@ from kessai_client.wire import AttemptResult
 from kessai_wire.services import ACQUIRED_SERVICES, ACQUIRED_TYPES
 
 _NOT_BEGUN: Final = AttemptResult(Begin())
-_ANY_NODE: Final = frozenset({Call.INTERIM, Call.LIST_NODES})  # followers answer these too
 
 
 def describe_resolution(result: Result, reply: Reply | None) -> str:
@@ -91,7 +90,7 @@ class RecordedCall:
         self._selector = selector
         self._policy = policy
         self._key = request.key
-        self._retry = RetryState(selector, policy, needs_leader=request.call not in _ANY_NODE)
+        self._retry = RetryState(selector, policy, needs_leader=request.call is not Call.LIST_NODES)
         self.last_error = ""
         self.last_rejection: AttemptResult | None = None
         """The latest error with a response code, which unreachable nodes and redirects lack."""

@@ -63,11 +63,10 @@ def test_calls_of_any_deadline_get_past_outdated_hints(deadline_ms):
             assert terminal.now_ms < 6_000, f"seed {seed} tried {sorted(set(terminal.tried))}"
 
 
-@pytest.mark.parametrize("read", [Call.INTERIM, Call.LIST_NODES])
-def test_read_that_a_cut_off_node_answers_does_not_restart_the_search(read):
+def test_node_list_from_a_cut_off_node_does_not_restart_the_search():
     terminal = Terminal(deadline_ms=1_000)
     while not terminal.call(CUT_OFF):
-        assert terminal.call({}, Request("M1", "T1", 0, call=read))
+        assert terminal.call({}, Request("M1", "T1", 0, call=Call.LIST_NODES))
         assert terminal.now_ms < 6_000
 
 

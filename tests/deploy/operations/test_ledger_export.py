@@ -38,6 +38,9 @@ class FakeControl:
     def close(self):
         self._closed.set()
 
+    def confirm_leader(self, timeout_s):
+        pass
+
     def export(self, timeout_s, selection):
         yield from self._lines
         if self._hangs and self._closed.wait(60):
@@ -103,7 +106,16 @@ def test_follower_exports_only_if_it_is_in_sync_and_current(monkeypatch, polls, 
     monkeypatch.setattr(ledger_export, "poll_nodes", poll)
     monkeypatch.setattr(ledger_export, "Control", connect)
     assert list(export_current_ledger({"a1": "a1", "a2": "a2"})) == LINES
-    assert asked == [chosen]
+    assert asked == ["a1", chosen]
+
+
+def test_export_is_refused_if_the_leader_cannot_prove_that_it_leads(export, monkeypatch):
+    def refuse(control, timeout_s):
+        raise ControlError(control.endpoint, grpc.StatusCode.UNAVAILABLE, "no write quorum")
+
+    monkeypatch.setattr(FakeControl, "confirm_leader", refuse)
+    with pytest.raises(ClusterError, match="no write quorum"):
+        export(status(), status())
 
 
 def test_export_from_a_hung_node_times_out(export, monkeypatch):

@@ -5,7 +5,6 @@ import csv
 import io
 import threading
 from contextlib import AsyncExitStack, contextmanager
-from functools import partial
 from itertools import count
 
 import httpx
@@ -23,7 +22,6 @@ from node.ledger.commands import Type
 from node.ledger.horizon import Calendar
 from node.ledger.retention import Order, order_command
 from node.postgres.errors import DatabaseError
-from node.postgres.sales import open_day
 from node.storage.sales import READ_ERRORS, SalesReader
 from tests.deploy import small
 from tests.node.driver.alone import leading
@@ -48,7 +46,7 @@ class SalesHarness:
     async def start(self, stack, dsn):
         if dsn:
             self.engine = await stack.enter_async_context(nodes.serving(dsn))
-            reader = partial(open_day, dsn), (DatabaseError,)
+            reader = self.engine.open_sales_day, (DatabaseError,)
         else:
             node = leading(self._folder / "a1", lambda: self.now_ms, eviction_ms=600_000)
             self.engine = await stack.enter_async_context(node)

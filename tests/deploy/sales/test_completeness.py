@@ -9,6 +9,7 @@ import pytest
 
 from deploy.sales import app, source
 from kessai_wire.control_pb2 import SalesChunk
+from node.engine import OutcomeUnknown
 from tests.deploy.sales.harness import csv_rows, open_harness
 from tests.deploy.small import status, topology
 
@@ -32,6 +33,18 @@ def test_sales_are_marked_or_refused_while_no_leader_confirms_them(tmp_path, mon
         download = harness.get("/sales.csv?incomplete=allow")
         assert [row["key"] for row in csv_rows(download)] == [key]
         assert "-INCOMPLETE.csv" in download.headers["content-disposition"]
+
+
+@pytest.mark.soak(ci=True)
+def test_leader_that_cannot_prove_that_it_leads_confirms_no_sales(tmp_path, monkeypatch):
+    """A replaced leader reports `serving` until it notices, and lacks its successor's payments."""
+    monkeypatch.setattr(app, "_DOWNLOAD_WAIT_S", 0)
+    with open_harness(tmp_path) as harness:
+        harness.pay(100)
+        assert WARNING not in harness.get("/").text
+        monkeypatch.setattr(harness.engine, "confirm_leadership", Mock(side_effect=OutcomeUnknown))
+        assert WARNING in harness.get("/").text
+        assert harness.get("/sales.csv").status_code == 503
 
 
 def node(name, role="follower", applied_index=9, **fields):
@@ -68,7 +81,8 @@ def test_day_is_complete_only_from_a_node_that_has_every_acknowledged_payment(
 
     def connect(endpoint, options):
         name = names[endpoint.address]
-        return MagicMock(status=lambda timeout_s: by_name[name], sales=partial(stream, name))
+        report = Mock(return_value=by_name[name])
+        return MagicMock(status=report, confirm_leader=report, sales=partial(stream, name))
 
     monkeypatch.setattr(source, "Control", connect)
     monkeypatch.setattr(source, "StatusPoll", lambda nodes: Mock(ask=lambda timeout_s: by_name))

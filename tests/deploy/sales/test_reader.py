@@ -1,5 +1,6 @@
 """How a node finds a merchant's records, and how current they are."""
 
+import asyncio
 from contextlib import closing
 from unittest.mock import Mock
 
@@ -8,6 +9,7 @@ from msgspec.structs import replace
 from psycopg.conninfo import make_conninfo
 
 from node.api import sales as api
+from node.ledger.commands import Service, Type
 from node.ledger.tables import business_date_of
 from node.postgres import move, schema
 from node.postgres.errors import DatabaseError
@@ -19,7 +21,8 @@ from tests.deploy.local.test_migrations import FIRST, SECOND, unpack
 from tests.deploy.sales.harness import open_harness
 from tests.node.driver import alone
 from tests.node.driver.test_windows import put
-from tests.node.postgres.nodes import CLUSTER
+from tests.node.ledger.harness import LedgerHarness
+from tests.node.postgres.nodes import CLUSTER, require_standby, serving, sql
 from tests.node.postgres.test_move import replicas
 from tests.node.storage.parts import STAMP_MS, fetched, opened, settled_and_flushed
 from tests.postgres_server import PostgresServer
@@ -166,18 +169,21 @@ def test_postgres_standby_that_is_behind_is_read_only_without_a_primary_and_is_m
     with PostgresServer(tmp_path) as primary:
         schema.initialise(primary.dsn(), CLUSTER)
         primary.execute(
-            f"CREATE USER reader PASSWORD '{primary.password}' IN ROLE pg_read_all_data"
+            f"CREATE USER reader PASSWORD '{primary.password}' "
+            "IN ROLE pg_read_all_data, pg_read_all_stats"
         )
         standby = primary.add_standby("s2")
         both = {"host": "127.0.0.1,127.0.0.1", "port": f"{primary.port},{standby.port}"}
 
         def port_read():
-            with open_day(make_conninfo(primary.dsn(user="reader"), **both), "M1", 20261123) as day:
+            dsn = primary.dsn(user="reader")
+            with open_day(make_conninfo(dsn, **both), dsn, "M1", 20261123) as day:
                 return day.ledger._connection.info.port, day.may_be_behind
 
         def export():
             wanted = Selection(has_messages=True, dates=[20261123], times=[(0, 1)])
-            return list(export_selection(make_conninfo(primary.dsn(), **both), wanted, "a1"))
+            dsn = primary.dsn()
+            return list(export_selection(make_conninfo(dsn, **both), dsn, wanted, "a1"))
 
         until(lambda: port_read() == (standby.port, False), "the standby is current")
         assert '"end"' in export()[-1][0]
@@ -193,3 +199,33 @@ def test_postgres_standby_that_is_behind_is_read_only_without_a_primary_and_is_m
         assert port_read() == (standby.port, True)
         with pytest.raises(DatabaseError, match="may be behind"):
             export()
+
+
+@pytest.mark.soak(ci=True)
+async def test_deposed_primary_and_its_standby_are_never_read_as_current(tmp_path):
+    """After a promotion, the old primary still accepts connections, and feeds its other standby."""
+    with PostgresServer(tmp_path) as deposed:
+        schema.initialise(deposed.dsn(), CLUSTER)
+        promoted, follower = deposed.add_standby("s2"), deposed.add_standby("s3")
+        require_standby(deposed, promoted.name)
+        promoted.promote()
+        # The abandoned timeline gets far ahead, so that its position alone looks current.
+        sql(deposed.dsn(), "CREATE TABLE filler AS SELECT generate_series(1, 100000)")
+        until(lambda: follower.execute("SELECT 1 FROM pg_tables WHERE tablename = 'filler'"))
+        ports = f"{promoted.port},{deposed.port},{follower.port}"
+        dsn = make_conninfo(deposed.dsn(), host="127.0.0.1,127.0.0.1,127.0.0.1", port=ports)
+
+        async with serving(dsn) as node:
+            sale = await node.submit(LedgerHarness().command(Service.CREDIT, Type.SALE))
+
+            def read_day():
+                with node.open_sales_day("SHOP-1", business_date_of(sale.key)) as day:
+                    return [key for key, _ in day.records], day.may_be_behind
+
+            assert await asyncio.to_thread(read_day) == ([sale.key], False)
+            chunks = node.export_selection(Selection(keys=[sale.key]))
+            assert sale.key in "".join([line async for chunk in chunks for line in chunk])
+            follower.stop()
+            assert await asyncio.to_thread(read_day) == ([sale.key], False)
+            promoted.stop()
+            assert await asyncio.to_thread(read_day) == ([], True)

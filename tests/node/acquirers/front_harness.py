@@ -61,6 +61,9 @@ class MemoryEngine:
     def status(self):
         return NodeStatus(log_format=self.ledger.log_format)
 
+    async def require_current(self):
+        await asyncio.sleep(COMMIT_S)
+
     async def inquire(self, key):
         await asyncio.sleep(COMMIT_S)
         return InquiryResult(inquire(self.ledger.storage, key), self.ledger.index)

@@ -304,9 +304,8 @@ async def test_close_request_passes_its_expected_totals_to_the_engine() -> None:
     assert reply.expected == [own]
 
 
-async def test_follower_returns_interim_totals_with_their_commit_index_and_time() -> None:
-    """A follower returns a terminal's running totals, with the log index and time they reflect."""
-    engine = FakeEngine(raise_at_once=NotLeader(LEADER), totals=(ServiceTotal(4, 2, 900, 0, 0),))
+async def test_interim_totals_have_their_commit_index_and_time() -> None:
+    engine = FakeEngine(totals=(ServiceTotal(4, 2, 900, 0, 0),))
     async with api_channel(engine) as channel:
         reply = await SettlementStub(channel).Interim(INTERIM, timeout=5)
     assert reply.totals[0].captured_minor == 900

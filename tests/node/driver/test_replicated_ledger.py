@@ -1,14 +1,12 @@
-"""The embedded engine: follower reads (R2), log formats (E6), bugs and a hung disk (T10)."""
+"""The embedded engine: current totals (R2), log formats (E6), bugs and a hung disk (T10)."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
-from typing import cast
 from unittest import mock
 
 import pytest
@@ -18,76 +16,57 @@ from coordinator.configuration import ReplicaId
 from coordinator.election.messages import LeaderSeen
 from coordinator.records import NodeRecord
 from kessai_wire.control_pb2 import FinishUpgradeReply
-from node.embedded.batcher import Batcher
-from node.embedded.driver import Driver
 from node.embedded.replicated_ledger import ReplicatedLedger
-from node.engine import NoQuorum, StorageDown
-from node.ledger.apply import Interim
-from node.ledger.commands import LOG_FORMATS, ServiceTotal, decode_batch, newest_format
+from node.engine import NoQuorum, NotLeader, OutcomeUnknown, StorageDown
+from node.ledger.commands import LOG_FORMATS, decode_batch, newest_format
 from node.replication.interface import Event, Input, Output, Tick
 from node.replication.messages import Append
-from node.settings import Limits
-from node.storage import Store
+from node.storage import Store, StoreClosed
 from tests.node.driver.alone import leading
 from tests.node.driver.test_in_flight import make_command
-from tests.node.storage.parts import held, log, opened, settle
+from tests.node.storage.parts import held, log
 from tests.waiting import until
 
 
-@pytest.fixture
-def readers() -> Iterator[ThreadPoolExecutor]:
-    """The thread pool for reads."""
-    with ThreadPoolExecutor(1) as pool:
-        yield pool
+def read_totals(engine: ReplicatedLedger) -> Awaitable[object]:
+    return engine.read_interim_totals("T0001", 0)
 
 
-def follower(store: Store, readers: ThreadPoolExecutor) -> ReplicatedLedger:
-    """Build the engine of a follower of a1, which supports only reads."""
-    state = SimpleNamespace(me=SimpleNamespace(node="a2"))
-    driver = SimpleNamespace(replica=SimpleNamespace(leader="a1", state=state))
-    return ReplicatedLedger(
-        cast(Driver, driver),
-        cast(Batcher, SimpleNamespace(limits=Limits())),
-        store,
-        readers,
-        terminals={"a1": "127.0.0.1:7101"},
-        cluster_id="tokyo",
-        connected=dict,
-        is_leaving_slow_site=lambda: False,
-        on_event=lambda event: None,
-        health=SimpleNamespace(),
-        operations=SimpleNamespace(),
-        on_serving=lambda: None,
-        extend_status=lambda status: None,
-        latency_histogram=tuple,
-        log_timer=None,
-    )
+CURRENT_READS = [read_totals, ReplicatedLedger.require_current]
 
 
-async def test_follower_serves_interim_totals_from_its_own_ledger(
-    tmp_path: Path, readers: ThreadPoolExecutor
-) -> None:
-    """A follower reads a terminal's running totals from its local copy of the ledger."""
-    store, listener, _ = opened(tmp_path)
-    engine = follower(store, readers)
-    entries = log(5)
-    settle(store, listener, entries[:3])
-    expected = Interim((ServiceTotal(1, 6, 7200, 0, 0),), 3, 1_700_000_000_003, "M000001")
-    assert await engine.read_interim_totals("T0000001", 1) == expected
-    settle(store, listener, entries[3:], first_number=4)
-    found = await engine.read_interim_totals("T0000001", 0)
-    assert isinstance(found, Interim)
-    assert found.index == 5
+@pytest.mark.parametrize("read", CURRENT_READS)
+async def test_R2_replaced_leader_names_its_successor_instead_of_answering(tmp_path, read):
+    async with leading(tmp_path, peers=["a2"], resign=lambda epoch: None) as engine:
+        await engine.submit(make_command(1))
+        engine.on_election(LeaderSeen(100, "a2", "da2", 100))
+        with pytest.raises(NotLeader) as redirect:
+            await read(engine)
+    assert redirect.value.leader_endpoint == "h:5"
 
 
-async def test_follower_redirects_to_the_leader_if_its_ledger_is_unreadable(
-    tmp_path: Path, readers: ThreadPoolExecutor
-) -> None:
-    store, _, _ = opened(tmp_path)
-    store.close()
-    with pytest.raises(StorageDown) as down:
-        await follower(store, readers).read_interim_totals("T0000001", 1)
-    assert down.value.leader_endpoint == "127.0.0.1:7101"
+@pytest.mark.parametrize("read", CURRENT_READS)
+async def test_R2_leader_that_has_not_noticed_its_replacement_answers_nothing(tmp_path, read):
+    async with leading(
+        tmp_path, peers=["a2"], eviction_ms=600_000, resign=lambda _: None
+    ) as engine:
+        await engine.submit(make_command(1))
+        with mock.patch("tests.node.driver.alone._answer", return_value=None):  # it is cut off
+            reading = asyncio.ensure_future(read(engine))
+            await asyncio.sleep(0)
+            assert engine.status().serving
+            engine.on_election(LeaderSeen(100, "a2", "da2", 100))
+            with pytest.raises(OutcomeUnknown):
+                await reading
+
+
+async def test_totals_are_refused_if_the_leaders_ledger_is_unreadable(tmp_path):
+    async with leading(tmp_path) as engine:
+        with (
+            mock.patch.object(Store, "read_interim_totals", side_effect=StoreClosed("closed")),
+            pytest.raises(StorageDown),
+        ):
+            await read_totals(engine)
 
 
 OLD = newest_format()
