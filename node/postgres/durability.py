@@ -114,6 +114,18 @@ def check_standbys(server: ServerSettings, connected: Iterable[str], wanted: Pos
             )
 
 
+def check_stats_access(server: ServerSettings, wanted: Postgres, *, is_granted: bool) -> None:
+    """Raise `DatabaseError` if the role could not confirm a commit on the synchronous standbys.
+
+    COMMIT alone is no proof: just after a promotion, it may not wait for them yet.
+    """
+    if wanted.durability == "checked" and server.synchronous_standby_names and not is_granted:
+        raise DatabaseError(
+            "this role cannot see whether the synchronous standbys have a payment: "
+            "run GRANT pg_read_all_stats for the nodes' role"
+        )
+
+
 def missing_standbys(server: ServerSettings, reached: Iterable[str]) -> set[str]:
     """Return the names of the configured synchronous standbys that are not in `reached`."""
     _, names = parse_standbys(server.synchronous_standby_names)

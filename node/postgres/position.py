@@ -11,7 +11,8 @@ class Position(ServerSettings, frozen=True):
     """The result of the statement `read_position`. `index` is 0 if none was drawn.
 
     `connected` has the name of each replication connection, and `may_skip` says whether the role
-    may advance the sequence. `may_delete` says whether it may delete ledger rows.
+    may advance the sequence. `may_delete` says whether it may delete ledger rows, and
+    `may_see_standbys` whether it may read how far each standby has got.
     """
 
     index: int
@@ -24,6 +25,7 @@ class Position(ServerSettings, frozen=True):
     encoded_marker: str = ""
     may_skip: bool = False
     may_delete: bool = False
+    may_see_standbys: bool = False
 
     @property
     def marker(self) -> Marker:

@@ -43,6 +43,7 @@ SELECT json_build_object(
         SELECT application_name FROM pg_stat_replication
         WHERE current_setting('synchronous_standby_names') <> '' AND state IS DISTINCT FROM 'backup'
     ),
+    'may_see_standbys', pg_has_role('pg_read_all_stats', 'USAGE'),
     'incarnation', {incarnation},
     'encoded_marker', {marker},
     'may_skip', has_sequence_privilege('batch_index', 'UPDATE'),
@@ -70,11 +71,10 @@ SELECT json_build_object(
 -- The last reload, and the standbys that have a commit whose record lies between two WAL positions.
 -- The later one may include other sessions' WAL. It is not awaited if a checkpoint began between
 -- the reload and the commit: the checkpointer had then read the setting, so COMMIT has waited.
--- Without pg_read_all_stats, `state` is NULL and the role sees only which ones are connected.
 PREPARE confirm (pg_lsn, pg_lsn) AS
 SELECT json_build_array(pg_conf_load_time()::text, ARRAY(
     SELECT application_name FROM pg_stat_replication
-    WHERE flush_lsn >= $2 OR state IS NULL OR flush_lsn > $1 AND (
+    WHERE flush_lsn >= $2 OR flush_lsn > $1 AND (
         SELECT checkpoint_time > pg_conf_load_time() + '1 s' AND redo_lsn <= $1
         FROM pg_control_checkpoint()
     )

@@ -38,7 +38,13 @@ from node.postgres.binding import HighWaterMark, LedgerBinding
 from node.postgres.clock import SUSPECT_GAP_MS, LedgerClock
 from node.postgres.connection import SESSION_SETUP, with_defaults
 from node.postgres.damage import identify_damaged_rows
-from node.postgres.durability import Safeguards, check_durability, check_standbys, missing_standbys
+from node.postgres.durability import (
+    Safeguards,
+    check_durability,
+    check_standbys,
+    check_stats_access,
+    missing_standbys,
+)
 from node.postgres.errors import CommitInDoubt, DatabaseError, DataDamaged
 from node.postgres.locks import LEDGER_LOCK, node_lock, row_locks
 from node.postgres.payments import Payment, is_payment, to_payment
@@ -321,6 +327,7 @@ class Writer:
         """
         position = _decode_position(text)
         check_durability(position, self._settings)
+        check_stats_access(position, self._settings, is_granted=position.may_see_standbys)
         check_standbys(position, position.connected, self._settings)
         seen, highest = self._high_water.get(meta.cluster_id), position.highest_index
         if position.may_skip and position.may_be_restored(seen):

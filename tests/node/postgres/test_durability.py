@@ -277,14 +277,26 @@ async def test_an_audit_and_an_export_read_the_server_that_the_node_commits_to(p
         assert sale.key in "".join([line async for chunk in node.export(0) for line in chunk])
 
 
-@pytest.mark.soak
-async def test_postgres_user_without_access_to_replication_stats_can_commit(primary, standby):
+@pytest.mark.soak(ci=True)
+async def test_node_serves_only_while_it_can_see_its_synchronous_standbys(
+    primary, standby, monkeypatch
+):
+    monkeypatch.setattr("node.postgres.committer.HEARTBEAT_S", 0.05)
     primary.execute(f"CREATE ROLE plain LOGIN PASSWORD '{primary.password}'")
     primary.execute("GRANT pg_read_all_data, pg_write_all_data TO plain")
-    require_standby(primary, standby.name.upper())
     sale = LedgerHarness().command(Service.CREDIT, Type.SALE, terminal="PLAIN")
-    with closing(writer(primary.dsn(user="plain"), copies_min=2)) as node:
-        approved(*(await node.commit(Work([sale]))).answers)
+    require_standby(primary, "")
+    async with serving(primary.dsn(user="plain")) as node:  # a single server needs no grant
+        require_standby(primary, standby.name.upper())
+        await until_async(lambda: "GRANT pg_read_all_stats" in node.status().reason)
+        assert not node.status().serving
+        with pytest.raises(StorageDown):
+            await node.submit(sale)
+        with closing(writer(primary.dsn(user="plain"), "a2", durability="provider")) as unchecked:
+            await unchecked.commit(Work())
+        primary.execute("GRANT pg_read_all_stats TO plain")
+        await until_async(lambda: node.status().serving)
+        approved(await node.submit(sale))
 
 
 @pytest.mark.soak(ci=True)
