@@ -231,6 +231,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         "external_etcd",
         "rebuild",
         "acquirers",
+        "without_acquirer",
         "wait_for_other_site",
     )
 
@@ -257,6 +258,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     external_etcd: ExternalEtcd | None = None
     rebuild: Rebuild = Rebuild()
     acquirers: tuple[Acquirer, ...] = ()
+    without_acquirer: tuple[str, ...] = ()  # card services that need no acquirer (Q12)
     wait_for_other_site: bool = False  # X8
 
     def addresses_to_bind(self, address: str) -> tuple[str, ...]:

@@ -100,7 +100,7 @@ def bundle(
         record.save()
         if topology.etcd and (warning := access_control_warning(etcd.version(binary))):
             click.echo(warning, err=True)
-    for mistake in likely_mistakes(topology.acquirers, topology.without_acquirer):
+    for mistake in likely_mistakes(topology.acquirers):
         click.echo(f"Warning: {mistake}", err=True)
     hosts = [host.name for host in topology.hosts]
     ansible = shutil.which("ansible-playbook", path=sysconfig.get_path("scripts"))

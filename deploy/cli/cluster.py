@@ -173,7 +173,7 @@ def up(
         return
     is_temporary = started.is_temporary(topology, options.CLUSTERS)  # before the run can end
     consent = Consent(new_ledger, after_reference, allow_real_acquirers)
-    for warning in likely_mistakes(topology.acquirers, topology.without_acquirer):
+    for warning in likely_mistakes(topology.acquirers):
         click.echo(f"Warning: {warning}", err=True)
     if advice := _describe_due_rejoin(topology):
         # A start would revive the earlier etcd, or create an empty one from the missing members.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
@@ -68,16 +69,19 @@ def summarise_acquirers(cluster: ClusterStatus) -> list[AcquirerSummary]:
     return summaries
 
 
-def find_stopped_services(node: NodeStatus) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the services that a serving node declines for all brands, and for some brands."""
+def find_stopped_services(
+    node: NodeStatus, without_acquirer: Collection[str]
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the services that failed links stop on a node for all brands, and for some brands."""
     failed: set[str] = set()
     working: set[str] = set()
     for link in node.acquirers:
         is_failed = link.failed or 0 < node.log_format < ACQUIRER_FORMAT
         (failed if is_failed else working).update(link.routes)
     affected = {route.partition("/")[0] for route in failed}
-    # Without a route for all brands, the ledger still decides the brands that no route names.
-    stopped = (affected & failed) - {route.partition("/")[0] for route in working}
+    # For these services, the ledger still decides the brands that no route names.
+    left_to_ledger = set(without_acquirer) - failed
+    stopped = affected - left_to_ledger - {route.partition("/")[0] for route in working}
     return tuple(sorted(stopped)), tuple(sorted(affected - stopped))
 
 

@@ -125,7 +125,6 @@ class NodeStatus:
     ballast_missing: bool = False
     acquirers: tuple[AcquirerStatus, ...] = ()
     reference_base: int = 0
-    unrouted_services: tuple[str, ...] = ()
     links: tuple[LinkStatus, ...] = ()
     recent_replies: int = 0
     recent_relayed: int = 0

@@ -22,6 +22,7 @@ from kessai_wire.keys import business_date_of
 from kessai_wire.services import ACQUIRED_SERVICES
 from kessai_wire.values import State, Type
 from node.acquirers.policy import Router
+from node.ledger.commands import NO_ACQUIRER
 
 _TYPE_NAMES: Final = {int(Type[name]): name for name in MESSAGE_TYPES}
 _EXPIRED: Final = int(State.EXPIRED)
@@ -122,15 +123,16 @@ class LedgerSide:
         is_due = is_due or (has_merchant and self._period.is_late(day, at_ms))
         kind = _TYPE_NAMES[line.type]
         is_payment = kind in PAYMENT_TYPES
-        acquirer = line.acquirer or self._router.route(line.service, line.brand)
+        asked = "" if line.acquirer == NO_ACQUIRER else line.acquirer
+        acquirer = asked or self._router.route(line.service, line.brand)
         # A follow-up that changed nothing is not sent.
         has_effect = line.response_code == APPROVED and (is_payment or line.amount_minor)
-        if line.kind == "record" and not has_effect and not (is_payment and line.acquirer):
+        if line.kind == "record" and not has_effect and not (is_payment and asked):
             if is_covered:
                 self.without_effect[acquirer].add_record(line.amount_minor)
             return None
         is_expired = line.state == _EXPIRED
-        is_unsent = not line.acquirer
+        is_unsent = not asked
         payment = line.rrn if is_payment else line.original_rrn or None
         return (
             line.rrn,

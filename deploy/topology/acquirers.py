@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, ClassVar, Final, get_args, get_type_hints
@@ -247,32 +247,10 @@ def _check_pem_text(path: Path) -> None:
     files.read_text(path)
 
 
-def likely_mistakes(
-    acquirers: Sequence[Acquirer], without_acquirer: Collection[str] = ()
-) -> Iterator[str]:
-    """Yield a warning per valid setting that leaves payments uncharged or unanswered.
-
-    `without_acquirer` lists the services whose unrouted payments the ledger is meant to decide.
-    """
+def likely_mistakes(acquirers: Sequence[Acquirer]) -> Iterator[str]:
+    """Yield a warning per valid timeout that leaves payments declined or unanswered."""
     from kessai_client.retry import RetryPolicy  # every command imports this module
 
-    services = [each for each in SERVICES if each not in without_acquirer]
-    unrouted = [name for name in services if not any(name in each.services for each in acquirers)]
-    if unrouted and not all(each.simulated for each in acquirers):
-        yield (
-            f"acquirers: {', '.join(unrouted)} payments have no acquirer. The ledger approves them "
-            "by itself, and nobody charges them; give them an acquirer, or list them in "
-            "`without_acquirer`"
-        )
-    for service in services:
-        takers = [each for each in acquirers if service in each.services]
-        if takers and all(each.brands for each in takers):
-            brands = ", ".join(brand for each in takers for brand in each.brands)
-            yield (
-                f"acquirers: only {service} payments of {brands} have an acquirer. The ledger "
-                "approves the others by itself, and nobody charges them; "
-                "add an acquirer without `brands`"
-            )
     deadline_ms = RetryPolicy().deadline_ms
     for each in acquirers:
         if each.timeout_ms < _MIN_LIKELY_TIMEOUT_MS:
@@ -298,7 +276,7 @@ def route_errors(acquirers: Sequence[Acquirer]) -> Iterator[str]:
 def lost_routes(old: Sequence[Acquirer], new: Sequence[Acquirer]) -> Iterator[str]:
     """Yield a message per acquirer that would lose payments if the ledger moved to `new`.
 
-    The ledger might approve them by itself, and their refunds could not be delivered.
+    They would be declined or left uncharged, and their refunds could not be delivered.
     """
     routes = {each.name: list_routes(each) for each in new}
     for each in old:

@@ -51,13 +51,13 @@ _RECONFIGURE: Final = "run `kessai reconfigure --to FILE`"
 
 DECLARED: Final[Mapping[Rule, Mapping[str, str]]] = {
     Rule(Applied.AT_ONCE, "pass the edited file to a command"): {
-        "": "rtt_ms without_acquirer ssh_config",
+        "": "rtt_ms ssh_config",
         "sites": "switches",
         "hosts": "ssh",
         "operators": "decide_s network_failures",
     },
     _RESTART: {
-        "": "tls wait_for_other_site",
+        "": "tls without_acquirer wait_for_other_site",
         "sites": "batch_every_ms services",
         "switching": "mode probe_ms probe_deadline_ms agree_ms fresh_ms",
         "timings": "heartbeat_ms suspicion_ms eviction_ms etcd_deadline_ms lease_ms handover_ms "

@@ -17,7 +17,7 @@ from coordinator.runtime.addresses import join_address, split_address
 from coordinator.runtime.settings import WILDCARDS, path_addresses
 from coordinator.tls.connections import CLUSTER_CA, Credentials, Role, credentials
 from deploy.inputs import schema
-from deploy.topology.acquirers import AcquiredService, Acquirer
+from deploy.topology.acquirers import SERVICES, AcquiredService, Acquirer
 from deploy.topology.firewall import Firewall
 from deploy.topology.hosts import Host
 from deploy.topology.postgres import LOCAL_ROLE, DatabaseServer, Patroni, Postgres, format_dsn
@@ -216,8 +216,9 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rebuild: Rebuild = Rebuild()
     acquirers: tuple[Acquirer, ...] = ()
     without_acquirer: tuple[AcquiredService, ...] = ()
-    """Card services whose payments the ledger is [meant to decide by
-    itself](acquirers.md#card-payments-without-an-acquirer), such as `["dcc"]`."""
+    """Card services, such as `["dcc"]`, whose payments the ledger [decides by
+    itself](acquirers.md#card-payments-without-an-acquirer) if no acquirer takes them. You must
+    charge those in another way."""
     retention: Retention | None = None
     firewall: Firewall | None = None
     wait_for_other_site: bool = False
@@ -234,6 +235,14 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def real_acquirers(self) -> tuple[str, ...]:
         """The names of the acquirers that are not simulated."""
         return tuple(each.name for each in self.acquirers if not each.simulated)
+
+    @property
+    def declined_services(self) -> tuple[str, ...]:
+        """The card services of which some or all brands are declined for lack of an acquirer."""
+        if not self.acquirers:
+            return ()
+        routed = {name for each in self.acquirers if not each.brands for name in each.services}
+        return tuple(name for name in SERVICES if name not in {*routed, *self.without_acquirer})
 
     @property
     def simulated_acquirers(self) -> tuple[Acquirer, ...]:
@@ -412,6 +421,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             postgres=self._postgres_settings(),
             rebuild=self.rebuild if self.rebuild.automatic else Rebuild(),
             acquirers=tuple(each.link_settings(site.name) for each in self.acquirers),
+            without_acquirer=self.without_acquirer if self.acquirers else (),
             wait_for_other_site=self.wait_for_other_site and self.allows_last_site,
         )
 

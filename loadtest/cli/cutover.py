@@ -35,6 +35,7 @@ from loadtest.cli.real_acquirers import find_real_acquirers
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.client.batch import send_batch
 from loadtest.client.request import JST, date_of
+from loadtest.client.services import Service
 from loadtest.drills.control.operators import BACK
 from loadtest.drills.control.survey import sell_and_reverse
 from loadtest.drills.definition.drill import Drill
@@ -49,10 +50,11 @@ def _test_payments(topology: Topology, at_ms: int) -> Sequence[str]:
     """Send and reverse one test payment per service, and return the failures.
 
     Terminal ids start with TEST, which a window can exempt. They derive from `at_ms`, so a retry
-    uses the same keys. Services that a real acquirer decides are left out.
+    uses the same keys. Services that a real acquirer decides, or that lack one, are left out.
     """
-    omitted = find_real_acquirers(topology)
-    for service, name in omitted.items():
+    real_acquirers = find_real_acquirers(topology)
+    omitted = {*real_acquirers, *(Service[name] for name in topology.declined_services)}
+    for service, name in real_acquirers.items():
         click.echo(
             f"Warning: no test payment of {service.name}, because {name} is a real acquirer: "
             "check it with that acquirer's test card",

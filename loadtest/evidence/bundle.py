@@ -49,6 +49,7 @@ from loadtest.evidence.charges import (
     SystemFile,
 )
 from loadtest.evidence.ledger import (
+    NO_ACQUIRER,
     Audit,
     Balance,
     Closing,
@@ -195,7 +196,7 @@ def _read_acquirers(
     """
     listed = list_acquirers(folder)
     named = {record.acquirer for ledger in ledgers for record in ledger.records}
-    unlisted = sorted(named - {"", *(each.name for each in listed)})
+    unlisted = sorted(named - {"", NO_ACQUIRER, *(each.name for each in listed)})
     return (
         *(
             replace(each, entries=_read_books(books_path(folder, each.name), scratch))

@@ -33,6 +33,8 @@ OUTBOX_TYPES: Final = range(RESOLVE_TYPE, 37)
 """These two, and the commands that hold, resend, dismiss or queue a message. None has a record."""
 ARCHIVE_TYPE: Final = 37
 """The command that raises the horizon or deletes archived records. It has no record either."""
+NO_ACQUIRER: Final = "(none)"
+"""The `acquirer` of a card payment that was declined because no acquirer takes it."""
 
 
 class Command(msgspec.Struct, frozen=True, gc=False):

@@ -21,6 +21,7 @@ from node.ledger.acquired import reversal_of
 from node.ledger.admission import KEY_REUSED_REFUSAL
 from node.ledger.commands import (
     HELD_FORMAT,
+    NO_ACQUIRER,
     AcquirerResult,
     Command,
     Outcome,
@@ -106,6 +107,14 @@ class Authoriser:
             link.payments_in_flight -= 1
             if self._draining is not None and self._is_drained():
                 self._drained.set()
+
+    async def decline_unrouted(self, command: Command) -> Answer:
+        """Store the decline of a card payment that no acquirer takes (Q12). Raises `EngineError`.
+
+        A retry keeps the result that its key has, or awaits, from before the routes changed.
+        """
+        result = policy.decline_unsent(command, "the centre has no acquirer for this card")
+        return await self._submit_and_resolve(replace(command, acquirer=NO_ACQUIRER, result=result))
 
     async def _wait_for_reconnection(self, link: Link, key: str) -> None:
         """Hold a new payment while its link reconnects, and list its key as waiting meanwhile."""

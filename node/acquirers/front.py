@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -42,6 +42,7 @@ NOTICE_S: Final = 0.1
 class AcquirerFront:
     """Implements `Payments` and `AcquirerWaits` while `run` runs. Event loop only.
 
+    `without_acquirer` names the card services whose unrouted payments the ledger may decide.
     `is_shared` is true if other nodes write to the ledger too. Otherwise the owner must call
     `on_serving` whenever this node becomes the leader. `clock_ms` returns Unix time.
     `on_response_time` gets an acquirer's name and the seconds that it took to answer a payment.
@@ -55,6 +56,7 @@ class AcquirerFront:
         acquirers: Sequence[Acquirer],
         connect: Callable[[Acquirer], Coroutine[Any, Any, Connection]],
         *,
+        without_acquirer: Collection[str],
         log: Log,
         clock_ms: Callable[[], int],
         is_serving: Callable[[], bool],
@@ -69,7 +71,8 @@ class AcquirerFront:
         self._engine = engine
         self._clock_ms = clock_ms
         self._router = Router(acquirers)
-        self._unrouted: set[int] = set()  # the card services of which the ledger decided a payment
+        exempt = {Service[name] for name in without_acquirer}
+        self._needs_acquirer = ACQUIRED_SERVICES - exempt if acquirers else frozenset()
         self._tasks = Tasks()
         self._payments: dict[str, Pending] = {}
         self._adopted: set[str] = set()  # the keys in `_payments` that the forwarder saw pending
@@ -124,8 +127,9 @@ class AcquirerFront:
         if name := self._router.acquirer_for(command):
             command = replace(command, acquirer=name)
             return self._join(self._start(command, self._authorise(command)), command)
-        if self.links and command.type in ACQUIRED_TYPES and command.service in ACQUIRED_SERVICES:
-            self._unrouted.add(command.service)
+        if command.type in ACQUIRED_TYPES and command.service in self._needs_acquirer:
+            decline = self.authoriser.decline_unrouted(command)
+            return self._join(self._start(command, decline), command)
         original = self._payments.get(command.original_key)
         if original is not None and command.type != Type.REVERSAL:
             decided = self._join(original, original.command)
@@ -245,7 +249,6 @@ class AcquirerFront:
 
         An acquirer that has a backlog but no settings is listed as "unconfigured".
         """
-        status.unrouted_services.extend(sorted(Service(each).name for each in self._unrouted))
         backlogs, now_ms = self._forwarder.sum_backlogs(), self._clock_ms()
         for name in {**self.links, **backlogs}:
             backlog = backlogs.get(name, Backlog())

@@ -298,6 +298,7 @@ class Wiring:
             self.engine,
             self._settings.acquirers,
             self._environment.connect_to_acquirer,
+            without_acquirer=self._settings.without_acquirer,
             log=self._environment.log_acquirer,
             clock_ms=self._stamps.peek,
             is_serving=self.engine.is_serving,

@@ -52,6 +52,13 @@ wording of a stored decline, needs a new format (tests/node/ledger/test_log_form
 ACQUIRER_FORMAT: Final = 6
 """The first log format in which a command may name an acquirer."""
 
+NO_ACQUIRER: Final = "(none)"
+"""Stands for the acquirer of a card payment that is declined because it has none (Q12).
+
+Only a command that names an acquirer can bring its own decline. With this name, which no acquirer
+can have, every release since `ACQUIRER_FORMAT` stores that decline in the same way.
+"""
+
 HELD_FORMAT: Final = 7
 """The first log format that can hold a message which an acquirer has rejected."""
 

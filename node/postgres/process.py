@@ -94,6 +94,7 @@ class PostgresNode:
             self._engine,
             settings.acquirers,
             connect_to_acquirer,
+            without_acquirer=settings.without_acquirer,
             log=self._log_event,
             clock_ms=wall_ms,
             is_serving=lambda: not self._engine.committer.problem,

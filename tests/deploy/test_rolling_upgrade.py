@@ -25,6 +25,7 @@ COMMITS = {
     "0.6.0": "8581e6d",
     "0.7.0": "5f7cf49",
     "0.8.0": "89ee609",
+    "0.9.0": "2a4a3e1",
 }
 *EARLIER, LATEST = COMMITS
 TERMINALS = ("T1", "T2", "T3")

@@ -28,6 +28,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
     `outage_ms` is the last time since then at which nodes responded but none served. `stopped`
     and `partly_stopped` name the services whose acquirers were down, for all or for some brands.
+    `unrouted` names the card services that are always declined, because they have no acquirer.
     """
 
     format: Literal[1] = 1
@@ -37,6 +38,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     outage_ms: int = 0
     stopped: tuple[str, ...] = ()
     partly_stopped: tuple[str, ...] = ()
+    unrouted: tuple[str, ...] = ()
 
 
 class Monitor:
@@ -76,14 +78,17 @@ class Monitor:
         """Fetch the maintenance schedule and the active site's payment services from the leader."""
         control, status = self._leader.connect()
         schedule = decode_windows(control.windows().windows)
-        offered = {site.name: site.services for site in self._topology().sites}
-        stopped, partly_stopped = find_stopped_services(status)
+        topology = self._topology()
+        offered = {site.name: site.services for site in topology.sites}
+        stopped, partly_stopped = find_stopped_services(status, topology.without_acquirer)
+        routed = {name for acquirer in topology.acquirers for name in acquirer.services}
         return Snapshot(
             at_ms=wall_ms(),
             schedule=schedule,
             services=offered.get(status.site, ()),
             stopped=stopped,
             partly_stopped=partly_stopped,
+            unrouted=tuple(name for name in topology.declined_services if name not in routed),
         )
 
     def _save_snapshot(self) -> None:

@@ -130,6 +130,7 @@ def build_report(snapshot: Snapshot, now_ms: int) -> Report:
             each.name, BilingualText(words.name, words.name_ja), fallback(each), Act.PAY, each
         )
         for each, words in WORDINGS.items()
+        if each.name not in snapshot.unrouted  # it is neither available nor disrupted
     ]
     for act in (Act.CLOSE, Act.INTERIM, Act.WEB):
         components.append(component(act.name, ACT_NAMES[act], RETRY_LATER, act))

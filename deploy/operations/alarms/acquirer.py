@@ -31,7 +31,6 @@ _Links = Mapping[str, AcquirerStatus]
 def urgent_acquirer_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield alarms for payments that are being declined, or that may bypass their acquirer."""
     yield from _mismatch_alarms(cluster)
-    yield from _unrouted_alarms(cluster)
     for node in cluster.serving[:1]:
         if _describe_settings(node) and 0 < node.log_format < ACQUIRER_FORMAT:
             yield Alarm(
@@ -109,18 +108,6 @@ def acquirer_differences(topology: Topology, node: NodeStatus) -> Iterator[str]:
         yield f"its acquirers are {theirs or 'none'}"
 
 
-def _unrouted_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yield an alarm if the ledger has decided card payments beside a real acquirer."""
-    nodes, topology = filter(None, cluster.statuses.values()), cluster.topology
-    services = {each for node in nodes for each in node.unrouted_services}
-    if topology.real_acquirers and (unmeant := sorted(services - set(topology.without_acquirer))):
-        yield Alarm(
-            "acquirer-unrouted",
-            f"{', '.join(unmeant)} payments have had no acquirer: the ledger decided them by "
-            "itself, and nobody charges them",
-        )
-
-
 def _mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm if the nodes would route a payment differently."""
     groups: defaultdict[str, list[str]] = defaultdict(list)
@@ -129,7 +116,7 @@ def _mismatch_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
             groups[_describe_settings(node)].append(name)
     if len(groups) > 1:
         views = "; ".join(f"{' '.join(nodes)}: {text or 'none'}" for text, nodes in groups.items())
-        risk = "a node without an acquirer approves its payments by itself"
+        risk = "a node declines what it cannot route, or approves it if it has no acquirer at all"
         yield Alarm("acquirer-mismatch", f"the nodes have different acquirers ({views}); {risk}")
 
 

@@ -147,9 +147,6 @@ ALARM_TYPES: Final = {
     "acquirer-backlog": AlarmType(
         "warning", "acquirer-down", "接続先 {} への電文が滞留", advisory=True
     ),
-    "acquirer-unrouted": AlarmType(
-        "warning", "acquirer-down", "接続先のないカード決済を承認、未請求", advisory=True
-    ),
     "acquirer-unconfigured": AlarmType(
         "warning", "acquirer-down", "未設定の接続先 {} 宛てに電文", advisory=True
     ),

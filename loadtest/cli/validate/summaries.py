@@ -53,10 +53,13 @@ def _read_topology(file: Path, warn: _Warn) -> _Understood:
     loaded = topology.find(str(file)) if is_topology_name(file) else topology.load(file)
     with naming(file):
         check_files(loaded.acquirers)
-    for warning in likely_mistakes(loaded.acquirers, loaded.without_acquirer):
+    for warning in likely_mistakes(loaded.acquirers):
         warn(f"{file}: {warning}")
     counts, lines = _counts(site=len(loaded.sites), node=len(loaded.nodes))
-    return counts, [*lines, *(each.describe() for each in loaded.acquirers)]
+    routes = [each.describe() for each in loaded.acquirers]
+    if declined := loaded.declined_services:
+        routes.append(f"declined with code 91 unless routed above: {', '.join(declined)}")
+    return counts, [*lines, *routes]
 
 
 def _read_assumptions(file: Path, _: _Warn) -> _Understood:

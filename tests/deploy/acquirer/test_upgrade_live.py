@@ -1,5 +1,6 @@
 """Rolling upgrades of real clusters with acquirers and retention, on both engines."""
 
+import json
 import socketserver
 import subprocess
 import threading
@@ -22,8 +23,9 @@ from tests.deploy.acquirer.test_held_live import await_queue, read_json
 from tests.deploy.backup.test_disasters import terminal
 from tests.deploy.backup.test_retention_soak import of_kind
 from tests.deploy.ledger_export import export_current_ledger
-from tests.deploy.reconciliation.test_reconcile_live import TERMINALS, start
+from tests.deploy.reconciliation.test_reconcile_live import TERMINALS, reconcile, start
 from tests.deploy.released_code import install, install_release
+from tests.deploy.small import leading
 from tests.waiting import until
 
 pytestmark = pytest.mark.soak
@@ -195,3 +197,27 @@ def test_upgrade_from_e60fadf_keeps_the_zeros_in_field_90(checkout, topology, ho
         checkout.shell(f"{restore} --send-original-time")
         assert not gets_zeros("RESTORED")
         checkout.shell("./kessai down")
+
+
+def test_nodes_of_0_9_0_store_the_decline_of_an_unrouted_payment_identically(checkout):
+    def pay(service, status):
+        checkout.shell(
+            f"./kessai pay --service {service} --amount 980 --json > paid", status=status
+        )
+        return json.loads((checkout.root / "paid").read_text())["reply"]["response_code"]
+
+    release = install_release(checkout, "2a4a3e1")
+    start(checkout, checkout.one_site())
+    cluster = checkout.cluster("one-site")
+    assert pay("unionpay", 0) == "00"
+
+    install(checkout, PROJECT)
+    upgraded = next(name for name in ("a1", "a2") if name != leading(cluster).node)
+    checkout.shell(f"./kessai restart {upgraded}; ./kessai handover {upgraded}")
+    assert (pay("unionpay", 1), pay("credit", 0)) == ("91", "00")
+    checkout.shell("./kessai audit --full")
+    categories = reconcile(checkout, 0)["accounts"]["categories"]
+    assert categories["no_acquirer"]["records"] == 2
+
+    install(checkout, release)
+    checkout.shell(f"./kessai restart {upgraded}; ./kessai audit --full; ./kessai down")

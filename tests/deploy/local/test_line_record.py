@@ -15,7 +15,7 @@ from deploy.local.folder import Folder
 from deploy.local.line_record import LineRecord, LineRecordFile
 from deploy.operations.initialisation import plan_of, reference_base
 from deploy.topology import find
-from deploy.topology.acquirers import Acquirer, likely_mistakes
+from deploy.topology.acquirers import Acquirer
 from kessai_wire.control_pb2 import NodeStatus
 from node.ledger import references
 from node.ledger.references import CLOCK_SPAN, FAILOVER_GAP, new_ledger_base, reference_offset
@@ -147,12 +147,3 @@ def test_N5_base_is_stored_added_to_the_offset_and_covered_by_a_backup():
     assert reference_offset(based) == 4 * FAILOVER_GAP + 1
     status = NodeStatus(given_up=["b1/d"], reference_base=based.reference_base)
     assert references.failover_offset(lineage_of(status)[1]) >= reference_offset(based)
-
-
-def test_card_services_without_an_acquirer_are_named_beside_a_real_one():
-    (warning,) = likely_mistakes(REAL.acquirers, ("J_DEBIT",))
-    assert "DCC" in warning
-    assert "UNIONPAY" in warning
-    assert "J_DEBIT" not in warning
-    assert not list(likely_mistakes(REAL.acquirers, ("DCC", "UNIONPAY", "J_DEBIT")))
-    assert not list(likely_mistakes(TEST.acquirers))

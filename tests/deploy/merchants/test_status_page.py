@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import httpx
 import pytest
+from msgspec.structs import replace
 from playwright.sync_api import expect
 
 from coordinator.tls.connections import Role
@@ -13,6 +14,7 @@ from deploy.merchants.status.app import serving
 from deploy.merchants.status.monitor import Monitor, Snapshot
 from deploy.merchants.status.report import build_report
 from deploy.tls import authority
+from deploy.topology import standard_acquirers
 from loadtest.drills.steps.renewal.probes import check_sales_site, check_status_page
 from node.ledger.commands import Service
 from node.ledger.windows import encode_windows
@@ -99,6 +101,22 @@ def test_services_show_as_unavailable_in_an_outage_or_if_the_site_lacks_them():
     assert having("available", limited, NIGHT_MS) == {"CREDIT", "CLOSE", "INTERIM", "WEB"}
 
 
+def poll_page(topology, leader, folder):
+    """Return the page's JSON after one poll of a leader that has no service windows."""
+    control = Mock(**{"windows.return_value.windows": encode_windows(Snapshot().schedule)})
+    monitor = Monitor(lambda: topology, folder, print)
+    monitor._leader = Mock(connect=lambda: (control, leader))
+    monitor.poll()
+    return build_report(monitor.snapshot, monitor.snapshot.at_ms).as_json()
+
+
+def test_service_that_is_always_declined_is_left_off_the_page(tmp_path):
+    cards, _ = standard_acquirers()
+    topology = replace(small.topology(), acquirers=(cards,), without_acquirer=("J_DEBIT",))
+    page = poll_page(topology, small.status("a1", "leader"), tmp_path)
+    assert (page["state"], page["services"].keys()) == ("available", EVERYTHING - {"UNIONPAY"})
+
+
 @pytest.mark.parametrize(
     ("routes", "log_format", "credit", "dcc"),
     [
@@ -106,7 +124,8 @@ def test_services_show_as_unavailable_in_an_outage_or_if_the_site_lacks_them():
         ({"up": ("CREDIT",)}, 5, "unavailable", "available"),
         ({"down": ("CREDIT",), "up": ("DCC",)}, 6, "unavailable", "available"),
         ({"not-responding": ("CREDIT", "DCC")}, 6, "unavailable", "unavailable"),
-        ({"down": ("CREDIT/JCB",)}, 6, "limited", "available"),
+        ({"down": ("CREDIT/JCB",)}, 6, "unavailable", "available"),
+        ({"down": ("CREDIT/JCB", "DCC/JCB")}, 6, "unavailable", "limited"),
         ({"down": ("CREDIT",), "up": ("CREDIT/JCB",)}, 6, "limited", "available"),
     ],
 )
@@ -115,11 +134,7 @@ def test_service_does_not_show_as_available_while_its_acquirer_is_down(
 ):
     links = tuple(AcquirerStatus(state, state=state, routes=each) for state, each in routes.items())
     leader = small.status("a1", "leader", acquirers=links, log_format=log_format)
-    control = Mock(**{"windows.return_value.windows": encode_windows(Snapshot().schedule)})
-    monitor = Monitor(small.topology, tmp_path, print)
-    monitor._leader = Mock(connect=lambda: (control, leader))
-    monitor.poll()
-    page = build_report(monitor.snapshot, monitor.snapshot.at_ms).as_json()
+    page = poll_page(replace(small.topology(), without_acquirer=("DCC",)), leader, tmp_path)
     states = [page["services"][name]["state"] for name in ("CREDIT", "DCC", "E_MONEY")]
     assert states == [credit, dcc, "available"]
     assert page["state"] == ("available" if credit == "available" else "unavailable")

@@ -136,20 +136,6 @@ def test_metrics_report_each_links_state_counters_and_response_times():
 
 
 @pytest.mark.parametrize(
-    ("simulated", "meant", "expected"),
-    [(False, (), ["acquirer-unrouted"]), (False, ("UNIONPAY",), []), (True, (), [])],
-)
-def test_card_payment_that_the_ledger_decided_is_an_alarm_beside_a_real_acquirer(
-    simulated, meant, expected
-):
-    acquirer = msgspec.structs.replace(TOPOLOGY.acquirers[0], simulated=simulated)
-    topology = msgspec.structs.replace(TOPOLOGY, acquirers=(acquirer,), without_acquirer=meant)
-    statuses = dict(cluster().statuses)
-    statuses["a2"] = replace(statuses["a2"], unrouted_services=("UNIONPAY",))
-    assert [each.kind for each in alarms(ClusterStatus(topology, statuses))] == expected
-
-
-@pytest.mark.parametrize(
     ("reported", "failed"),
     [
         ({"detail": "reworded", "is_connecting": True}, False),

@@ -205,22 +205,38 @@ def test_key_of_another_certificate_is_named_as_such(load, tmp_path):
 @pytest.mark.parametrize(
     ("tables", "named"),
     [
-        ([CARDS], ["DCC payments have no acquirer"]),
-        ([CARDS | BOTH], []),
-        ([CARDS | {"brands": ["JCB"]}, OTHER | BOTH], []),
-        ([CARDS | {"brands": ["JCB"]}, OTHER | {"services": ["dcc"]}], ["CREDIT payments of JCB"]),
+        ([CARDS], []),
         ([CARDS | BOTH | {"timeout_ms": 5}], ["5000"]),
         ([CARDS | BOTH | {"timeout_ms": 10_000}], ["deadline"]),
     ],
 )
 def test_validate_warns_of_likely_mistakes(load, tmp_path, tables, named):
-    base, text = tmp_path / "base.toml", (topology.FOLDER / "postgres-3node.toml").read_text()
-    base.write_text(f'without_acquirer = ["unionpay", "j-debit"]\n{text}')
-    load(*tables, base=base)
+    load(*tables)
     (result,) = json.loads(kessai("validate", "--json", tmp_path / "mine.toml").stdout)
     assert result["valid"]
     assert len(result["warnings"]) == len(named)
     assert all(fact in warning for fact, warning in zip(named, result["warnings"], strict=True))
+
+
+@pytest.mark.parametrize(
+    ("tables", "declined"),
+    [
+        ([], ()),
+        ([CARDS], ("DCC",)),
+        ([CARDS | BOTH], ()),
+        ([CARDS | {"brands": ["JCB"]}, OTHER | BOTH], ()),
+        ([CARDS | {"brands": ["JCB"]}, OTHER | {"services": ["dcc"]}], ("CREDIT",)),
+    ],
+)
+def test_validate_names_the_services_that_are_declined(load, tmp_path, tables, declined):
+    base, text = tmp_path / "base.toml", (topology.FOLDER / "postgres-3node.toml").read_text()
+    base.write_text(f'without_acquirer = ["unionpay", "j-debit"]\n{text}')
+    loaded = load(*tables, base=base)
+    assert loaded.declined_services == declined
+    exempt = loaded.settings("a1", tmp_path).without_acquirer
+    assert exempt == (("UNIONPAY", "J_DEBIT") if tables else ())
+    lines = kessai("validate", tmp_path / "mine.toml").stdout.splitlines()
+    assert tuple(line.split()[-1] for line in lines if "code 91" in line) == declined
 
 
 def test_validate_lists_each_route(load, tmp_path):

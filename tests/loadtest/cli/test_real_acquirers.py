@@ -119,8 +119,9 @@ def test_cutover_verification_leaves_out_the_services_of_a_real_acquirer(
     monkeypatch.setattr(cutover, "directory", lambda _: Directory(fake_api.endpoints))
     assert cutover._test_payments(find(real), 1_795_395_600_000) == []
     terminals = {key.split(".")[0] for key in fake_api.ledger}
-    assert {Service(int(each[-1])) for each in terminals} == set(Service) - {
-        Service.ALL,
-        Service.CREDIT,
+    assert {Service(int(each[-1])) for each in terminals} == {
+        Service.E_MONEY,
+        Service.POINT,
+        Service.COUPON,
     }
     assert "CREDIT" in capsys.readouterr().err

@@ -142,7 +142,7 @@ class Centre:
             Acquirer("bank", "127.0.0.1:1", ("J_DEBIT",), **settings),
         ]
 
-    async def start_node(self, *, is_serving=True, find_linked_peer=None):
+    async def start_node(self, *, is_serving=True, find_linked_peer=None, without_acquirer=()):
         """Start a node, and return its front, which also has `engine` and `task`."""
         engine = MemoryEngine(self.ledger)
         engine.is_serving = is_serving
@@ -150,6 +150,7 @@ class Centre:
             engine,
             self.settings,
             lambda each: self.hosts.get(each.address, getattr(self, each.name)).connect(),
+            without_acquirer=without_acquirer,
             log=lambda kind, detail: self.logged.append(detail),
             clock_ms=lambda: self.ledger.now_ms,
             is_serving=lambda: engine.is_serving,

@@ -383,3 +383,59 @@ async def test_call_whose_commit_hangs_is_not_told_that_the_acquirer_is_late():
     node.engine.submit = lambda command: asyncio.get_running_loop().create_future()
     await sleep(1)
     assert answer.cancel()
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize(
+    ("service", "kind", "brand"),
+    [
+        (Service.UNIONPAY, Type.SALE, ""),
+        (Service.UNIONPAY, Type.AUTHORISE, ""),
+        (Service.CREDIT, Type.SALE, "VISA"),
+    ],
+)
+@in_virtual_time
+async def test_Q12_card_payment_that_no_acquirer_takes_is_declined(is_shared, service, kind, brand):
+    centre = Centre(is_shared=is_shared)
+    centre.settings[0] = replace(centre.settings[0], brands=("JCB",))
+    node = await centre.start_node()
+    payment = replace(centre.ledger.command(service, kind), brand=brand)
+    receipt = declined(await node.submit(payment), "91")
+    assert "no acquirer" in receipt.reason
+    approved(await node.submit(centre.ledger.command(service, Type.REVERSAL, of=payment.key)))
+    await sleep(10)
+    assert centre.cards.summary() == centre.bank.summary() == []
+    assert centre.is_drained()
+    approved(await node.submit(replace(centre.sale(), brand="JCB")))
+
+
+@in_virtual_time
+async def test_Q12_ledger_decides_exempt_services_and_those_that_need_no_acquirer():
+    centre = Centre()
+    node = await centre.start_node(without_acquirer=("UNIONPAY", "CREDIT"))
+    approved(await node.submit(centre.sale(Service.UNIONPAY)))
+    approved(await node.submit(centre.ledger.command(Service.E_MONEY, Type.TOP_UP)))
+    assert centre.cards.summary() == []
+    approved(await node.submit(centre.sale()))
+    assert centre.cards.summary() == ["SALE"], "a route wins over the exemption"
+
+
+@in_virtual_time
+async def test_Q12_retry_keeps_its_result_at_a_node_with_other_routes():
+    centre = Centre(is_shared=True)
+    strict = await centre.start_node()
+    lenient = await centre.start_node(without_acquirer=("UNIONPAY",))
+    first, second = centre.sale(Service.UNIONPAY), centre.sale(Service.UNIONPAY)
+    approved(await lenient.submit(first))
+    assert approved(await strict.submit(first)).replayed
+    declined(await strict.submit(second), "91")
+    assert declined(await lenient.submit(second), "91").replayed
+
+
+@in_virtual_time
+async def test_Q12_pending_payment_is_resolved_although_its_route_is_gone():
+    centre = Centre(repeats=True)
+    sale = await crash_during_sale(centre)
+    centre.settings[0] = replace(centre.settings[0], services=("DCC",))
+    approved(await (await centre.start_node()).submit(sale))
+    assert centre.is_drained()

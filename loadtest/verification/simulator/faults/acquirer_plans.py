@@ -59,7 +59,7 @@ _ROUTES: Final = (
         Acquirer("bank", "bank", ("UNIONPAY", "J_DEBIT", "DCC")),
     ),
 )
-"""The ways to divide payments among acquirers. Each leaves some services to the ledger."""
+"""The ways to divide payments among acquirers. The first two leave some unrouted (Q12)."""
 
 _MAGNITUDES: Final[Mapping[FaultKind, tuple[float, ...]]] = {
     FaultKind.ACQUIRER_DOWN: (0.0,),
