@@ -232,7 +232,6 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         "rebuild",
         "acquirers",
         "without_acquirer",
-        "wait_for_other_site",
     )
 
     cluster: str
@@ -259,7 +258,12 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rebuild: Rebuild = Rebuild()
     acquirers: tuple[Acquirer, ...] = ()
     without_acquirer: tuple[str, ...] = ()  # card services that need no acquirer (Q12)
-    wait_for_other_site: bool = False  # X8
+    wait_for_other_site: bool | msgspec.UnsetType = msgspec.UNSET  # ignored; 0.9.0 wrote it
+
+    @property
+    def may_be_given_up(self) -> bool:
+        """Whether the other site could take over with an etcd of its own, unknown to this (X7)."""
+        return self.external_etcd is None and any(peer.site != self.site for peer in self.others)
 
     def addresses_to_bind(self, address: str) -> tuple[str, ...]:
         """Return the local addresses to bind in order to serve the advertised `address`."""

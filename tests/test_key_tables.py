@@ -23,7 +23,7 @@ PAGES = {
     "topology.md": {"topology": Topology},
     "drill-files.md": {"drill": Drill, "method": ShortForm},
 }
-NOT_KEYS = ("drill.name",)  # it is the file's name
+NOT_KEYS = ("drill.name", "topology.wait_for_other_site")  # the file's name, and an obsolete key
 # `kessai drill steps` and traffic.md have the keys of these tables.
 DESCRIBED_ELSEWHERE = ("drill.steps", "drill.load.mix")
 

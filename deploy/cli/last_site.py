@@ -8,7 +8,6 @@ from contextlib import contextmanager
 import click
 
 from coordinator.configuration import SwitchRefused
-from coordinator.election.cold_start import RESUME_EVENT
 from coordinator.keyvalue import Unavailable
 from deploy.cli.actions import operator
 from deploy.cli.changes import changes_cluster
@@ -16,11 +15,11 @@ from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.processes import started_cluster
 from deploy.clusters import patience
-from deploy.clusters.cluster_status import fetch_status, record_event
+from deploy.clusters.cluster_status import fetch_status
 from deploy.clusters.patience import Effect
 from deploy.local.etcd_record import EtcdRecord
 from deploy.local.folder import Folder
-from deploy.operations.last_site import RUNBOOK, LastSiteTakeover, describe_lost_quorum
+from deploy.operations.last_site import RUNBOOK, LastSiteTakeover, describe_lost_quorum, resume_site
 from deploy.operations.last_site_cancel import cancel_takeover
 from deploy.operations.site_rejoin import SiteRejoin
 from deploy.operations.site_switch import SwitchTimedOut, check_site
@@ -84,8 +83,8 @@ def explaining_lost_quorum(topology: Topology, to: str) -> Iterator[None]:
 def resume(topology: Topology, confirm: str | None, as_json: bool) -> None:
     """Let a restarted site stop waiting for the other.
 
-    A site waits only with wait_for_other_site. First make sure that nobody has run --last-site
-    for the other site, or both will approve payments.
+    First make sure that nobody has run --last-site for the other site, or both will approve
+    payments.
     """
     with cli_errors():
         status = fetch_status(topology)
@@ -102,7 +101,7 @@ def resume(topology: Topology, confirm: str | None, as_json: bool) -> None:
         if (confirm or click.prompt(question, err=as_json)).strip() != other:
             raise SwitchRefused(f"not confirmed: if site {other} has not taken over, give its name")
         patience.begin_change()  # the event is the change
-        record_event(topology, operator(), site, RESUME_EVENT, f"site {other} has not taken over")
+        resume_site(topology, site, other, by=operator())
     print_result(as_json, {"changed": True}, f"site {site} no longer waits: see `kessai status`")
 
 

@@ -21,10 +21,11 @@ from coordinator.configuration import (
     is_takeover_quorum,
     majority,
 )
+from coordinator.election.cold_start import RESUME_EVENT
 from coordinator.runtime.clocks import new_event_stamp
 from coordinator.runtime.installation import doc_path
 from deploy.clusters import ClusterError, patience
-from deploy.clusters.cluster_status import ClusterStatus, with_etcd
+from deploy.clusters.cluster_status import ClusterStatus, record_event, with_etcd
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations import last_site_etcd
@@ -34,7 +35,6 @@ from deploy.operations.outlook.text import describe_cancellation
 from deploy.operations.promotion_rules import reference_warning
 from deploy.operations.site_switch import WAIT_S, await_leader_in, check_site
 from deploy.topology import EtcdMember, Topology
-from deploy.topology.installed import decode_installed
 
 RUNBOOK: Final = doc_path("operations/last-site.md")
 
@@ -143,16 +143,9 @@ def describe_risk(
         yield warning
 
 
-def describe_fencing(status: ClusterStatus, to: str, other: str) -> str:
-    """Say when the other site could approve payments too, by the settings that the nodes have."""
-    installed = [decode_installed(each) for each in status.installed.values()]
-    risk = f"Kessai cannot fence site {other}: if it still runs, both sites approve payments"
-    if installed and all(each and each.wait_for_other_site for each in installed):
-        return f"{risk}. `wait_for_other_site` is on, so it waits once all its nodes restart"
-    return (
-        f"{risk}. `wait_for_other_site` is OFF, so they also do if it starts together with the "
-        f"witness while it cannot reach site {to}: keep it off until it can"
-    )
+def resume_site(topology: Topology, site: str, other: str, *, by: str) -> None:
+    """Let a restarted site stop waiting for `other` (X8). Raises `EtcdRequestError`."""
+    record_event(topology, by, site, RESUME_EVENT, f"site {other} has not taken over")
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,7 +177,10 @@ class LastSiteTakeover:
         other = next(site for site in sites if site != to)
         for line in describe_risk(previewed, known_configurations(previewed, sites), to, other):
             self.report(line)
-        self.report(describe_fencing(preview, to, other))
+        self.report(
+            f"Kessai cannot fence site {other}: if it still runs, both sites approve payments. "
+            "Once all its nodes restart, it waits, unless they still run release 0.9.0 or earlier"
+        )
         self._confirm(other)
         # The operator may have taken minutes to answer.
         status = self._view_without_etcd()

@@ -57,7 +57,7 @@ DECLARED: Final[Mapping[Rule, Mapping[str, str]]] = {
         "operators": "decide_s network_failures",
     },
     _RESTART: {
-        "": "tls without_acquirer wait_for_other_site",
+        "": "tls without_acquirer",
         "sites": "batch_every_ms services",
         "switching": "mode probe_ms probe_deadline_ms agree_ms fresh_ms",
         "timings": "heartbeat_ms suspicion_ms eviction_ms etcd_deadline_ms lease_ms handover_ms "

@@ -57,6 +57,10 @@ def load(path: Path) -> Topology:
         raw = files.read_toml(path)
         if _drop_obsolete_key(raw):
             _log.warning("%s: switching.move_leader_ms is obsolete and ignored; remove it", path)
+        if raw.get("wait_for_other_site") is False:
+            _log.warning(
+                "%s: wait_for_other_site is ignored, and a site always waits; remove it", path
+            )
         with files.naming(path):
             topology = _convert(raw)
             if topology.secured:

@@ -183,7 +183,6 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         "without_acquirer",
         "retention",
         "firewall",
-        "wait_for_other_site",
     )
 
     cluster: Name
@@ -221,10 +220,13 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     charge those in another way."""
     retention: Retention | None = None
     firewall: Firewall | None = None
-    wait_for_other_site: bool = False
-    """Whether a site that has wholly restarted [waits for the
-    other](operations/last-site.md#a-site-waits-after-a-restart), which may have taken over. It has
-    no effect with one site, an external etcd or PostgreSQL."""
+    # Not a setting: a site always waits (X8). Up to 0.9.0, topologies were stored with this key,
+    # also inside evidence, reviews and etcd's records.
+    wait_for_other_site: bool | msgspec.UnsetType = msgspec.UNSET
+
+    def __post_init__(self) -> None:
+        """Drop the obsolete key, so that it is neither compared nor stored again."""
+        msgspec.structs.force_setattr(self, "wait_for_other_site", msgspec.UNSET)
 
     @property
     def allows_last_site(self) -> bool:
@@ -422,7 +424,6 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             rebuild=self.rebuild if self.rebuild.automatic else Rebuild(),
             acquirers=tuple(each.link_settings(site.name) for each in self.acquirers),
             without_acquirer=self.without_acquirer if self.acquirers else (),
-            wait_for_other_site=self.wait_for_other_site and self.allows_last_site,
         )
 
     def _postgres_settings(self) -> PostgresSettings | msgspec.UnsetType:

@@ -187,7 +187,7 @@ class Wiring:
             health=READY,
             log_format=newest_format(),
             restored=recovered.restored,
-            is_waiting=settings.wait_for_other_site,
+            is_waiting=settings.may_be_given_up,  # X8
         )
         return Session(
             environment.etcd,

@@ -21,7 +21,7 @@ from deploy.operations import site_switch
 from deploy.operations.cutover import Step, old_system_within
 from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.forced_promotion import Promotion
-from deploy.operations.last_site import LastSiteTakeover
+from deploy.operations.last_site import LastSiteTakeover, resume_site
 from deploy.operations.site_rejoin import SiteRejoin
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
@@ -115,6 +115,7 @@ class ScriptedOperator:
         self._allow_data_loss = allow_data_loss
         self._policy = OperatorPolicy.RUNBOOK
         self._powered_off: list[str] = []
+        self._last_site = ""  # the site that it has made serve alone, until the other has rejoined
 
     def act(
         self,
@@ -133,10 +134,13 @@ class ScriptedOperator:
             self._powered_off = []
         began_ms = self._cluster.now_ms()
         if not self._makes_progress(began_ms + within_s * 1000):
+            decided_ms = began_ms + self._topology.operators.decide_s * 1000
+            if policy is not OperatorPolicy.WAIT and self._resume_waiting_site(decided_ms):
+                decided_ms = self._cluster.now_ms() + within_s * 1000  # that site may serve now
             way = recovery_path(self._topology, done, policy)
             self._note(f"payments have stopped; {way}")
             if way is RecoveryPath.MANUAL:
-                self._fail_over(began_ms + self._topology.operators.decide_s * 1000)
+                self._fail_over(decided_ms)
             elif postgres := self._topology.postgres:
                 # An earlier repair would end the outage before the leader key could expire.
                 self._makes_progress(began_ms + 2 * postgres.patroni.ttl_s * 1000)
@@ -160,6 +164,25 @@ class ScriptedOperator:
                 return False
             before = now
             self._cluster.sleep(_POLL_INTERVAL_S)
+
+    def _resume_waiting_site(self, decided_ms: float) -> bool:
+        """At `decided_ms`, let a restarted site stop waiting for one that is off; say if it did."""
+        off = [site.name for site in self._topology.sites if self.is_off(site.name)]
+        if not self._topology.allows_last_site or len(off) != 1 or off[0] == self._last_site:
+            return False
+        site = self._cluster.view().waiting_site
+        if not site or self._makes_progress(decided_ms):
+            return False
+        self._log.add(OperatorCommand("kessai site resume"))
+        try:
+            self.resume(site, off[0])
+        except EtcdRequestError as problem:
+            self._note(f"site {site} cannot be resumed: {problem}")
+        return True
+
+    def resume(self, site: str, other: str) -> None:
+        """Confirm that the site `other` has not taken over. Raises `EtcdRequestError`."""
+        resume_site(self._topology, site, other, by=OPERATOR_NAME)
 
     def _fail_over(self, decided_ms: float) -> None:
         """Wait until `decided_ms`; if payments are still stopped, fail over to the standby site."""
@@ -222,6 +245,7 @@ class ScriptedOperator:
             return site == to or self.is_off(site)
 
         self._log.add(OperatorCommand(f"kessai site switch --to {to} --last-site"))
+        self._last_site = to
         etcdutl = etcd.find_etcdutl(self._note)
         LastSiteTakeover(
             self._cluster, to, OPERATOR_NAME, confirmed, etcdutl, self._keep, self._note
@@ -233,6 +257,8 @@ class ScriptedOperator:
         work = SiteRejoin(self._cluster, OPERATOR_NAME, self._keep, self._note)
         work.run()
         self._note(f"lost: {work.loss or 'nothing'}")
+        if not work.pending:
+            self._last_site = ""
         return work.pending
 
     def _power_off(self, site: str) -> None:

@@ -29,6 +29,7 @@ class Operators(Step, frozen=True, tag="operators"):
     If payments do not resume in `within_s` and failover is manual, promote the standby. Then
     reinitialise any node whose data was discarded by a forced failover. With the `policy`
     "fail-over", also promote it where automatic failover did not; with "wait", never.
+    Except with "wait", first resume a restarted site that waits for a site which is off.
     """
 
     within_s: float = 6.0

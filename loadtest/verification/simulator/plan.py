@@ -149,7 +149,6 @@ class Setup:
     acquirers: tuple[AcquirerSetup, ...] = ()
     lasting_rounds: int = 0
     retention: Retention | None = None
-    wait_for_other_site: bool = False
 
     @property
     def nodes(self) -> dict[str, str]:
@@ -305,7 +304,6 @@ def describe_plan(plan: Plan) -> list[str]:
         f"coordinators {setup.switching.mode}; {setup.terminals} terminals, {setup.rate:g} "
         f"payments/s; {setup.safety_ms / 1000:g} s of faults",
         f"{setup.timings} {setup.limits}",
-        *(["wait_for_other_site is on"] if setup.wait_for_other_site else []),
         *map(_describe_acquirer, setup.acquirers),
         *([str(setup.retention)] if setup.retention else []),
         *map(_describe, in_order(plan.faults)),

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -55,6 +56,50 @@ def test_hosts_that_boot_after_the_takeover_approve_nothing_and_rejoin_in_turn(t
         book.run(2)
         assert "all 6 agree" in book.run(3)
         lab.shell(PAY)
+
+
+@pytest.mark.soak
+def test_X8_hosts_that_boot_while_the_last_site_is_unreachable_approve_nothing(tmp_path):
+    def pay(amount, deadline_s):
+        options = ("--terminal", f"T{amount}", "--amount", amount, "--deadline", deadline_s)
+        return lab.kessai("pay", *options, "--json", check=False)
+
+    etcd.admin_tool("etcdutl").find()
+    with RunbookLab(tmp_path) as lab:
+        lab.install(topology_text("").partition("[[hosts.services]]")[0])
+        assert pay(1000, 120).returncode == 0
+        # As in a power cut, the units stay enabled, and the takeover cannot touch the disks.
+        lab.halt(*SITE_A, "e3", "cw")
+        for host in LOST_HOSTS:
+            lab.set_link(host, "down")
+        assert "could not be stopped" in HostRunbook("last-site", lab).run(1, typed="b\na\n")
+        approved_by_b = pay(2000, 120)
+        assert approved_by_b.returncode == 0
+
+        lab.set_link("osaka-3", "down")
+        for host in LOST_HOSTS:
+            lab.set_link(host, "up")
+            lab.await_success(host, "true")
+            lab.reboot(host)
+        # Site a and the witness have a quorum of the earlier etcd, and all of a's nodes answer.
+        status = lab.await_status(
+            lambda status: (
+                all(status["nodes"][name] for name in SITE_A[:3])
+                and "kessai site resume" in json.dumps(status["outage"])
+            )
+        )
+        assert status["active_site"] == "a"
+        assert pay(3000, 30).returncode == 2
+
+        lab.set_link("osaka-3", "up")
+        lab.await_success("osaka-3", "true")
+        rejoined = lab.json("site", "rejoin")
+        assert (sorted(rejoined["reinitialised"]), rejoined["unlisted"]) == (["a1", "a2", "a3"], [])
+        assert not Path(rejoined["lost_file"]).read_text(), "site a has approved nothing"
+        lab.await_healthy()
+        key = json.loads(approved_by_b.stdout)["key"]
+        assert lab.json("inquire", key)["reply"]["response_code"] == "00"
+        assert "all 6 agree" in lab.shell("./kessai audit")
 
 
 @pytest.fixture

@@ -80,7 +80,7 @@ def test_X7_loss_is_unknown_if_the_last_site_lacked_its_own_newest_disks(monkeyp
 @pytest.mark.parametrize("returns", ["b1", "b3"])
 def test_X8_node_that_missed_its_sites_takeover_ends_no_wait(returns, monkeypatch):
     """b3 was down in the takeover. After a blackout of b, one node boots before its etcd member."""
-    with closing(LastSiteSimulation(1, Past.EVICTED_UNAWARE, waits=True)) as simulation:
+    with closing(LastSiteSimulation(1, Past.EVICTED_UNAWARE)) as simulation:
         simulation.lose_site_and_witness()
         simulation.nodes["b3"].crash()
         take_over_with(simulation, ("b1", "b2"), monkeypatch)
@@ -99,7 +99,7 @@ def test_X8_node_that_missed_its_sites_takeover_ends_no_wait(returns, monkeypatc
 @pytest.mark.soak
 def test_X8_takeover_ends_no_wait_once_the_other_site_is_in_sync_again():
     """a returns with new disks, and `site rejoin` stops after etcd's members. a can take over."""
-    with closing(LastSiteSimulation(1, Past.IN_SYNC, waits=True)) as simulation:
+    with closing(LastSiteSimulation(1, Past.IN_SYNC)) as simulation:
         simulation.lose_site_and_witness()
         simulation.take_over()
         for name in SITES["a"]:

@@ -32,8 +32,6 @@ class Disaster:
     def __init__(self, checkout):
         self.shell = checkout.shell
         prevent_unplanned_failovers(checkout.root)
-        topology = checkout.root / "deploy/topologies/renewed-3node.toml"
-        topology.write_text("wait_for_other_site = true\n" + topology.read_text())
         self.shell("./kessai up -t renewed-2node")
         self.cluster = checkout.cluster()
         self.kept = self.pay()
@@ -156,7 +154,7 @@ def test_alarms_of_the_earlier_etcd_do_not_stop_a_takeover(disaster):
 def test_X8_site_that_boots_with_the_witness_waits_and_then_only_rejoins(disaster):
     cluster = disaster.cluster
     disaster.strike()
-    assert "`wait_for_other_site` is on" in disaster.shell(f"./kessai {TAKE_OVER}")
+    disaster.shell(f"./kessai {TAKE_OVER}")
     for member in ("e1", "e3"):  # on lost hosts, the command could not have archived their data
         (archive,) = (cluster.root / "data" / member).glob("member.*")
         shutil.move(archive, archive.with_name("member"))

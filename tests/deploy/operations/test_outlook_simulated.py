@@ -9,7 +9,6 @@ import re
 from contextlib import contextmanager
 from itertools import permutations
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -24,7 +23,7 @@ from loadtest.client.history import Result
 from tests.deploy.operations.lasting_faults import MeteredCluster
 from tests.loadtest.verification.simulator.cluster import CLUSTER
 
-AUTOMATIC = replace(find("renewed-3node"), wait_for_other_site=True)
+AUTOMATIC = find("renewed-3node")
 MANUAL = replace(AUTOMATIC, switching=Switching(Mode.MANUAL))
 ONE_SITE = find("one-site-3node")
 
@@ -280,7 +279,7 @@ def test_cooldown_delays_the_failover_as_predicted_unless_the_remedy_is_run(foll
 
 @pytest.mark.soak(ci=True)
 def test_remedy_says_that_a_waiting_standby_lacks_payments():
-    topology = msgspec.structs.replace(find("renewed-3node"), wait_for_other_site=True)
+    topology = find("renewed-3node")
     with Trial(topology, 1, terminals=2, rate=4.0) as cluster:
         cluster.start()
         for site in "ba":

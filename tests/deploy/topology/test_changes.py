@@ -57,6 +57,7 @@ def key_types(struct, prefix=""):
 
 
 KEYS = dict(key_types(inspect.type_info(Topology)))
+del KEYS["wait_for_other_site"]  # obsolete
 ACQUIRER = replace(
     topology.standard_acquirers()[0],
     sites=(SiteAddresses("a", ("127.0.0.1:7001",)),),

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from coordinator.etcd.external import ExternalEtcd
 from coordinator.monitor import settings as monitor_settings
 from coordinator.monitor.settings import Switching
 from coordinator.runtime.settings import dump
@@ -270,6 +271,41 @@ def test_first_release_topology_keeps_its_observe_only_mode_and_explicit_timings
     assert (switching.mode, switching.agree_ms) == ("observe-only", 1200)
 
 
+@pytest.mark.parametrize("value", ["true", "false"])
+def test_X8_site_waits_whatever_the_obsolete_key_says(mine, tmp_path, caplog, value):
+    current = topology.load(topology.DEFAULT)
+    mine.write_text(f"wait_for_other_site = {value}\n{topology.DEFAULT.read_text()}")
+    assert topology.load(mine) == current
+    assert ("wait_for_other_site is ignored" in caplog.text) == (value == "false")
+
+    def with_key(stored):
+        return f'{{"wait_for_other_site": {value},'.encode() + dump(stored)[1:]
+
+    decoded = msgspec.json.decode(with_key(current), type=topology.Topology)
+    assert decoded == current
+    assert b"wait_for_other_site" not in msgspec.json.encode(decoded) + dump(decoded)
+    (tmp_path / "a1.json").write_bytes(with_key(current.settings("a1", tmp_path)))
+    assert settings.load(tmp_path / "a1.json").may_be_given_up
+
+
+@pytest.mark.parametrize(
+    ("name", "is_external", "waits"),
+    [
+        ("legacy-2node", False, True),
+        ("renewed-3node", True, False),
+        ("one-site-3node", False, False),
+    ],
+)
+def test_X8_node_waits_exactly_if_the_other_site_could_take_over(
+    tmp_path, name, is_external, waits
+):
+    found = topology.find(name)
+    if is_external:
+        external = ExternalEtcd(("127.0.0.1:2379",))
+        found = msgspec.structs.replace(found, etcd=(), external_etcd=external)
+    assert found.settings("a1", tmp_path).may_be_given_up == found.allows_last_site == waits
+
+
 def test_stored_topology_with_the_obsolete_move_leader_ms_key_loads(tmp_path):
     current = topology.load(topology.DEFAULT)
     stored = msgspec.to_builtins(current)
@@ -307,6 +343,8 @@ def test_topology_reference_page_documents_every_key_with_its_default(mine):
             inner = getattr(inner, "types", [inner])[0]  # an optional table
             if isinstance(inner, msgspec.inspect.StructType):
                 check(inner, *path, field.name)
+                continue
+            if field.name == "wait_for_other_site":  # obsolete
                 continue
             documented = rows.pop(field.name)
             assert (documented == "required") == field.required, field.name

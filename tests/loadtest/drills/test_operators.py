@@ -179,3 +179,25 @@ def test_operator_confirms_a_site_is_off_only_if_its_nodes_have_stopped(
         cluster, ClusterObserver(cluster, EventLog()), EventLog(), Path("nowhere")
     )
     assert operator.is_off("a") is vouched
+
+
+@pytest.mark.parametrize(
+    ("off", "last_site", "policy", "resumes"),
+    [
+        (["site:a"], "", OperatorPolicy.RUNBOOK, True),
+        (["site:a"], "", OperatorPolicy.WAIT, False),
+        (["site:a"], "a", OperatorPolicy.RUNBOOK, False),
+        (["a1", "a2"], "", OperatorPolicy.RUNBOOK, False),
+    ],
+)
+def test_operator_resumes_a_site_only_if_the_other_is_off_and_has_not_taken_over(
+    monkeypatch, off, last_site, policy, resumes
+):
+    cluster, log = FakeCluster(None, topology=RENEWED), EventLog()
+    cluster.kill(off)
+    monkeypatch.setattr(cluster, "view", lambda: Mock(waiting_site="b"))
+    monkeypatch.setattr(operators, "resume_site", resume_site := Mock())
+    operator = ScriptedOperator(cluster, ClusterObserver(cluster, log), log, Path("nowhere"))
+    operator._last_site = last_site
+    operator.act(2.0, NODES, policy)
+    assert [call.args[1:] for call in resume_site.mock_calls] == ([("b", "a")] if resumes else [])

@@ -202,7 +202,6 @@ def generate_plan(seed: int, scenario_count: int = _SCENARIOS) -> Plan:
 
     Beside the faults of its profile, two seeds in seven corrupt a disk, one in three has service
     windows, one in three changes `copies_min`, and one in four makes every clock jump and return.
-    Half of the seeds set `wait_for_other_site`.
     """
     profile, rng = profile_of(seed), random.Random(seed)
     points = rng.choices(profile.points, k=scenario_count) if profile.points else []
@@ -235,8 +234,6 @@ def generate_plan(seed: int, scenario_count: int = _SCENARIOS) -> Plan:
         faults += _copies_min_faults(random.Random(f"copies_min/{seed}"), timings, end)
     if seed % 4 == 1:
         faults += _time_corrections(random.Random(f"time/{seed}"), end)
-    if seed // len(PROFILES) % 2:  # every other run of each profile
-        setup = replace(setup, wait_for_other_site=True)
     return Plan(seed, profile.name, setup, tuple(in_order(faults)))
 
 

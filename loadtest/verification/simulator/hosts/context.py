@@ -101,7 +101,6 @@ class SimContext:
             ),
             timings=setup.timings,
             limits=setup.limits,
-            wait_for_other_site=setup.wait_for_other_site and len(setup.sites) > 1,
             acquirers=tuple(each.settings for each in setup.acquirers),
             without_acquirer=("J_DEBIT",),  # so that runs meet both kinds of unrouted payment
         )

@@ -430,7 +430,6 @@ def _setup_from_topology(topology: Topology, terminals: int, rate: float) -> Set
         limits=topology.limits,
         witness=next(iter(other_places), ""),
         switching=topology.switching,
-        wait_for_other_site=topology.wait_for_other_site,
         profile=LinkProfile(late=0.0),
         disk=DiskProfile(stall=0.0),
         etcd=EtcdProfile(answer_lost=0.0, late=0.0),

@@ -16,6 +16,9 @@ from typing import Final
 
 import msgspec
 
+from coordinator.election.cold_start import RESUME_EVENT
+from coordinator.keyvalue import Put
+from coordinator.records import EventRecord
 from deploy.clusters import ClusterError
 from deploy.topology import find
 from loadtest.client.history import Mark, Result, ResultRecord
@@ -66,7 +69,7 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
         generator = load.generator = SimLoadGenerator(cluster, load)
         observer = ClusterObserver(cluster, log)
         nemesis = Nemesis(cluster, observer, log)
-        operators = ScriptedOperator(cluster, observer, log, keep)
+        operators = SimOperator(cluster, observer, log, keep)
         stage = StepContext(cluster, observer, nemesis, load, operators, log, generator.survey)
         run_steps(drill.steps, stage, drill.longest_s, lambda doing: None)
         generator.close()
@@ -82,6 +85,16 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
         ]
         halts = find_halts(log.events, node_logs)
         return evaluate_evidence(thresholds, summary, evidence, logged=log.events, halts=halts), log
+
+
+class SimOperator(ScriptedOperator):
+    """Writes to the simulated etcd."""
+
+    def resume(self, site: str, other: str) -> None:
+        world = self._cluster.world
+        event = EventRecord(world.wall_ms(), world.operator.name, site, RESUME_EVENT, 0, 0, "")
+        key = world.etcd.keys.event(event.at_ms, world.operator.name, site)
+        world.etcd.transact(world.operator.name, (), [Put(key, event.to_json())])
 
 
 class SimLoadGenerator:

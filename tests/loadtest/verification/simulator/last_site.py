@@ -111,15 +111,9 @@ class LastSiteSimulation(World):
     `rivals` has each old replica of the lost site that has committed since the takeover began.
     """
 
-    def __init__(self, seed: int, past: Past, *, waits: bool = False) -> None:
+    def __init__(self, seed: int, past: Past) -> None:
         self.etcds: list[SimEtcd] = []
-        setup = Setup(
-            SITES,
-            copies_min=2,
-            switching=Switching(mode=Mode.AUTOMATIC),
-            terminals=3,
-            wait_for_other_site=waits,
-        )
+        setup = Setup(SITES, copies_min=2, switching=Switching(mode=Mode.AUTOMATIC), terminals=3)
         super().__init__(seed, setup, (self._watch_rivals,))
         self.rng = random.Random(seed)
         self.past = past

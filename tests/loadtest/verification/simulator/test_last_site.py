@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing, nullcontext, suppress
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from loadtest.checkers.double_effect import reissued_references
 from loadtest.verification.simulator.checks import final_checks
 from loadtest.verification.simulator.hosts.operators import keys_of
 from loadtest.verification.simulator.invariants import Violation
+from node.settings import Settings
 from tests.loadtest.verification.simulator.last_site import SITES, LastSiteSimulation, Past, Reach
 
 RETURNS = [
@@ -45,10 +47,7 @@ def settle(simulation):
 
 def check_seed(seed: int) -> None:
     past, reach, with_witness = CASES[seed % len(CASES)]
-    # Only waiting stops a site that has the witness, and that nothing of the last site refuses.
-    is_unchecked = reach is Reach.NOTHING or (reach is Reach.NODES and past.loses_payments)
-    waits = (with_witness and is_unchecked) or seed % 4 == 3
-    with closing(LastSiteSimulation(seed, past, waits=waits)) as simulation:
+    with closing(LastSiteSimulation(seed, past)) as simulation:
         simulation.lose_site_and_witness()
         if seed % 3:
             simulation.take_over(interrupted_ms=4_000)
@@ -100,7 +99,7 @@ def test_X7_replaced_site_does_not_serve_from_the_copied_configuration(has_rule,
 @pytest.mark.parametrize("seed", range(2 * len(Past)))
 def test_X7_cancelled_takeover_loses_no_payment(seed):
     past = list(Past)[seed % len(Past)]
-    with closing(LastSiteSimulation(seed, past, waits=seed % 2 == 1)) as simulation:
+    with closing(LastSiteSimulation(seed, past)) as simulation:
         simulation.lose_site_and_witness()
         simulation.take_over(interrupted_ms=4_000)
         simulation.bring_back(Reach.ALL, with_witness=True)
@@ -112,8 +111,14 @@ def test_X7_cancelled_takeover_loses_no_payment(seed):
 
 
 def rivals_after_return(reach: Reach, seed: int = 1) -> set[str]:
-    """Return a site that had served alone, with the witness, and name its nodes that commit."""
-    with closing(LastSiteSimulation(seed, Past.EVICTED_UNAWARE)) as simulation:
+    """Return a site that had served alone, with the witness, and name its nodes that commit.
+
+    Its nodes do not wait (X8), which would hide the effect of the other rules.
+    """
+    with (
+        mock.patch.object(Settings, "may_be_given_up", False),
+        closing(LastSiteSimulation(seed, Past.EVICTED_UNAWARE)) as simulation,
+    ):
         simulation.lose_site_and_witness()
         simulation.take_over()
         with suppress(Violation):  # the simulator notices the second ledger too
@@ -135,15 +140,15 @@ def test_X7_returning_site_commits_if_clients_accept_the_earlier_etcd(monkeypatc
 
 
 @pytest.mark.soak(ci=True)
-def test_X7_site_that_returns_with_the_witness_and_reaches_nothing_commits():
-    """Unless it waits (X8), as in seed 32 above: to that site, the standby is just down."""
+def test_X8_site_that_returns_with_the_witness_would_commit_if_it_did_not_wait():
+    """It reaches nothing, as in seed 32 above: to that site, the standby is just down."""
     assert rivals_after_return(Reach.NOTHING)
 
 
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize("heard", ["site b", "a3", "the operator"])
 def test_X8_restarted_site_serves_once_it_has_heard_from(heard):
-    with closing(LastSiteSimulation(1, Past.IN_SYNC, waits=True)) as simulation:
+    with closing(LastSiteSimulation(1, Past.IN_SYNC)) as simulation:
         nodes = simulation.nodes
 
         def why_not_serving():

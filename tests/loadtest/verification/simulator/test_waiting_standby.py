@@ -1,9 +1,8 @@
-"""A standby restarts with `wait_for_other_site`, while the active site has no majority (X8)."""
+"""A standby restarts while the active site has no majority (X8)."""
 
 from contextlib import closing, contextmanager
 
 import pytest
-from msgspec.structs import replace
 
 from deploy.topology import find
 from tests.loadtest.verification.simulator.cluster import SimulatedCluster
@@ -14,7 +13,7 @@ pytestmark = pytest.mark.soak(ci=True)
 
 @contextmanager
 def restarted_standby(down_s, seed=1):
-    topology = replace(find("renewed-2node"), wait_for_other_site=True)
+    topology = find("renewed-2node")
     with SimulatedCluster(topology, seed, terminals=2, rate=2) as cluster:
         cluster.start()
         cluster.sleep(4)
@@ -53,7 +52,7 @@ def test_X8_standby_that_returns_to_a_stalled_leader_restores_payments(seed):
 
 def test_X8_candidate_that_only_holds_the_leader_key_ends_no_wait():
     """To site b, a lone node of a looks the same if the others have taken over without it."""
-    with closing(LastSiteSimulation(1, Past.ACTIVE, waits=True)) as simulation:
+    with closing(LastSiteSimulation(1, Past.ACTIVE)) as simulation:
         nodes = simulation.nodes
         candidate = min(set(SITES["a"]) - {simulation.leader()})
         for host in simulation.processes:
