@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from coordinator.runtime.installation import doc_path
 from deploy.cli import params
 from deploy.cli.identity import record_observed_id
 from deploy.cli.json_output import json_option, print_result, progress_printer
@@ -32,7 +33,6 @@ from deploy.local.etcd_record import EtcdRecord
 from deploy.local.folder import Folder
 from deploy.local.line_record import LineRecordFile
 from deploy.local.tools.wheels import PYTHON_VERSIONS, check_python
-from deploy.operations.etcd_advisories import access_control_warning
 from deploy.topology import Topology
 from deploy.topology.acquirers import likely_mistakes
 
@@ -94,12 +94,16 @@ def bundle(
         file = Folder(CLUSTERS / topology.cluster).etcd_record(topology)
         record = EtcdRecord(file, partial(click.echo, err=True))
         # This binary goes to production, which is worth a search that a local cluster omits.
-        etcd.update(report=partial(click.echo, err=True), only_if_roles_are_bypassed=True)
+        etcd.update(report=partial(click.echo, err=True))
         binary = record.choose(must_fit=False)  # `upgrade plan` knows what the hosts run
         built = write_bundle(topology, out, python, progress_printer(as_json), servers_from, binary)
         record.save()
-        if topology.etcd and (warning := access_control_warning(etcd.version(binary))):
-            click.echo(warning, err=True)
+        if topology.etcd:
+            click.echo(
+                f"The bundle has etcd {etcd.version(binary)}. In production, run the latest patch "
+                f"release of its series: see {doc_path('etcd.md')}",
+                err=True,
+            )
     for mistake in likely_mistakes(topology.acquirers):
         click.echo(f"Warning: {mistake}", err=True)
     hosts = [host.name for host in topology.hosts]

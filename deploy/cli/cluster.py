@@ -35,7 +35,6 @@ from deploy.cli.options import (
 )
 from deploy.cli.processes import started_cluster
 from deploy.clusters import ClusterError, patience
-from deploy.clusters.etcd_client import admin
 from deploy.clusters.node_client import leader_of
 from deploy.hosts.cluster import SshCluster
 from deploy.local import started
@@ -54,7 +53,6 @@ from deploy.operations.damage import (
     require_disk_space,
     require_undamaged,
 )
-from deploy.operations.etcd_advisories import access_control_warning
 from deploy.operations.etcd_leader import place_etcd_leader
 from deploy.operations.initialisation import RecordedCluster, initialise_database, initialise_etcd
 from deploy.operations.last_site_etcd import missing_members
@@ -107,8 +105,6 @@ def init(
             etcd_auth.enable(topology)
             patience.confirm_change()
             text += "\netcd authentication is enabled, and its users are up to date"
-            if warning := access_control_warning(patience.repeat(admin(topology).version)):
-                click.echo(warning, err=True)
     print_result(as_json, result, text)
 
 

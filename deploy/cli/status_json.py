@@ -13,7 +13,6 @@ from deploy.operations.alarms import alarms
 from deploy.operations.alarms.backup import latest_backup
 from deploy.operations.alarms.causes import explain_outage, group_alarms
 from deploy.operations.alarms.types import runbook_path
-from deploy.operations.etcd_advisories import open_advisories
 from deploy.operations.failovers import recent_failovers
 from deploy.operations.outlook.rules import Outlook, possible_failures, predict
 from deploy.operations.outlook.situation import LINK, observe
@@ -41,10 +40,7 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
         "nodes": cluster.statuses,
         "etcd": cluster.etcd,
         "etcd_alarms": cluster.etcd_alarms,
-        "etcd_versions": {
-            name: {"version": each, "advisories": [one.name for one in open_advisories(each)]}
-            for name, each in cluster.etcd_versions.items()
-        },
+        "etcd_versions": {name: {"version": each} for name, each in cluster.etcd_versions.items()},
         "coordinators": [
             {"name": each.name, "place": each.place, "report": cluster.report_of(each.place)}
             for each in cluster.topology.coordinators

@@ -20,7 +20,6 @@ from deploy.operations.alarms import alarms
 from deploy.operations.alarms.causes import explain_outage, group_alarms
 from deploy.operations.alarms.deployment import describe_free, is_disk_low
 from deploy.operations.alarms.network import is_stopped
-from deploy.operations.etcd_advisories import open_advisories
 from deploy.operations.failovers import recent_failovers
 from deploy.operations.outlook.situation import observe
 from deploy.operations.outlook.text import describe_cause, describe_remedy, describe_risks
@@ -428,13 +427,10 @@ def horizon(cluster: ClusterStatus) -> Iterator[str]:
 
 
 def etcd_versions(cluster: ClusterStatus) -> Iterator[str]:
-    """Yields a line for each version that etcd members run, with its open security advisories."""
+    """Yields a line for each version that etcd members run."""
     for version in sorted(set(cluster.etcd_versions.values())):
         members = " ".join(name for name, each in cluster.etcd_versions.items() if each == version)
-        names = ", ".join(each.name for each in open_advisories(version))
-        label = tr("etcd vulnerabilities", "etcd の脆弱性")
-        advisories = f"; {label}: {names} ({doc_path('etcd.md')})" if names else ""
-        yield f"etcd {version}  {members}{advisories}"
+        yield f"etcd {version}  {members}"
 
 
 class _StatusTable(Table):

@@ -8,8 +8,8 @@ from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.hosts.bundle import Bundle
 from deploy.operations import etcd_auth
-from deploy.operations.etcd_advisories import parse_version
 from deploy.operations.etcd_steps import step_error, step_warning
+from deploy.operations.etcd_versions import parse_version
 from deploy.operations.rolling_restart import restart_order
 
 _LAST_FORMAT_NEEDING_STATUS: Final = 3

@@ -29,7 +29,7 @@ from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
 from deploy.download_policy import REFUSAL, is_offline
 from deploy.local.tools import apt
 from deploy.local.tools.tool import TOOLS, Tool, ToolMissing, install_lock, version_of
-from deploy.operations.etcd_advisories import Version, open_advisories, parse_version
+from deploy.operations.etcd_versions import Version, parse_version
 from deploy.topology import EtcdMember, Topology, listen_host
 
 LEAST: Final = (3, 5, 16)
@@ -103,22 +103,13 @@ def update(
     tools: Path = TOOLS,
     report: Callable[[str], None] = lambda line: None,
     system: Path = Path("/"),
-    *,
-    only_if_roles_are_bypassed: bool = False,
 ) -> Path:
-    """Like `find`, but first search apt for a newer release if the copy has open advisories.
-
-    A failed search is only reported. With `only_if_roles_are_bypassed`, an advisory counts only
-    if it allows forbidden writes.
-    """
+    """Like `find`, but first search apt for a later patch release. A failure is only reported."""
     best = None if _SERVER.override() else _newest_copy(tools, report, system, None)
     if best is None:
         return find(tools, report, system)
     found = version(best)
-    advisories = open_advisories(found)
-    if only_if_roles_are_bypassed:
-        advisories = [advisory for advisory in advisories if advisory.allows_writes]
-    if not advisories or parse_version(found)[:2] != SERIES or is_offline():
+    if parse_version(found)[:2] != SERIES or is_offline():
         return best
     try:
         with install_lock(tools):
@@ -151,7 +142,7 @@ def _fetch_newest(tools: Path, report: Callable[[str], None], best: Path | None)
     """
     (package,) = _SERVER.packages
     have = parse_version(version(best)) if best else ()
-    why = f"etcd {version(best)} lacks security fixes" if best else f"no usable {package} found"
+    why = f"found etcd {version(best)}" if best else f"no usable {package} found"
     report(f"{why}; looking for the newest one with apt")
 
     def rank(offer: apt.Offer) -> tuple[bool, Version]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from coordinator.runtime.installation import doc_path
-from deploy.operations.etcd_advisories import format_version, open_advisories, parse_version
+from deploy.operations.etcd_versions import format_version, parse_version
 
 _MINIMUM_BEFORE: Final[dict[tuple[int, ...], tuple[int, ...]]] = {
     (3, 6): (3, 5, 32),
@@ -40,9 +40,7 @@ def step_warning(old: str, new: str) -> str:
     if error := step_error(old, new):
         return f"Warning: {error}"
     if after < before:
-        names = [each.name for each in open_advisories(new) if each not in open_advisories(old)]
-        reopened = f", which reopens {', '.join(names)}" if names else ""
-        return f"Warning: etcd goes back from {old} to {new}{reopened}"
+        return f"Warning: etcd goes back from {old} to {new}, which may lack security fixes"
     minimum = _MINIMUM_BEFORE.get(after[:2])
     if minimum and before < minimum:
         least = format_version(minimum)

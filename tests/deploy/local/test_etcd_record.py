@@ -61,7 +61,7 @@ def test_running_member_stands_in_for_the_record_of_an_earlier_release(start, bi
 def test_older_patch_release_is_used_with_a_warning_that_names_what_it_reopens(start, binary):
     start(binary("3.5.30"))
     _, said = start(binary("3.5.28"))
-    assert "Warning: etcd goes back from 3.5.30 to 3.5.28, which reopens CVE-2026-44283:" in said
+    assert "Warning: etcd goes back from 3.5.30 to 3.5.28" in said
 
 
 def test_deleted_or_replaced_binary_is_not_succeeded_silently(start, binary):
@@ -229,10 +229,6 @@ def test_member_is_recorded_and_status_shows_its_version(tmp_path, binary, monke
     assert status.etcd_versions["e2"] == version
     assert "e3" not in status.etcd_versions
     mixed = replace(status, etcd_versions={"e1": "3.5.33", "e2": "3.5.30", "e3": "3.5.33"})
-    remaining = ["GHSA-xg4h-6gfc-h4m8", "GHSA-6vch-q96h-7gc3"]
-    assert list(view.etcd_versions(mixed)) == [
-        f"etcd 3.5.30  e2; etcd vulnerabilities: {', '.join(remaining)} (docs/etcd.md)",
-        "etcd 3.5.33  e1 e3",
-    ]
+    assert list(view.etcd_versions(mixed)) == ["etcd 3.5.30  e2", "etcd 3.5.33  e1 e3"]
     shown = json.loads(status_json.document(mixed))["etcd_versions"]["e2"]
-    assert shown == {"version": "3.5.30", "advisories": remaining}
+    assert shown == {"version": "3.5.30"}

@@ -111,14 +111,11 @@ def test_failed_update_keeps_the_etcd_and_says_why(tmp_path, mirror):
     assert version(update(tools, system=tmp_path)) == "3.5.33"
 
 
-@pytest.mark.parametrize(
-    ("installed", "only_bypassed", "lookups"),
-    [("3.5.28", True, 1), ("3.5.30", True, 0), ("3.5.30", False, 1), ("3.5.33", False, 0)],
-)
-def test_update_searches_only_for_an_advisory(tmp_path, mirror, installed, only_bypassed, lookups):
+@pytest.mark.parametrize(("installed", "expected"), [("3.5.33", "3.5.37"), ("3.5.40", "3.5.40")])
+def test_update_takes_any_later_patch_release(tmp_path, mirror, installed, expected):
     fake_etcd(tmp_path / "bin", f"etcd Version: {installed}")
-    update(tmp_path / "tools", system=tmp_path, only_if_roles_are_bypassed=only_bypassed)
-    assert mirror.lookups == lookups
+    mirror.suites = {"sid": "3.5.37-1"}
+    assert version(update(tmp_path / "tools", system=tmp_path)) == expected
 
 
 @pytest.mark.parametrize("search", [find, update])

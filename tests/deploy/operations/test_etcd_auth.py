@@ -2,7 +2,6 @@
 
 import asyncio
 import subprocess
-from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -16,7 +15,6 @@ from coordinator.keyvalue import Delete, Get, Put, Refused, Unavailable, Unchang
 from coordinator.records import Keys
 from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA, CertificateError, Role, credentials
 from deploy.backup import BackupError, install
-from deploy.cli import cluster as cluster_commands
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.etcd_client import admin
@@ -27,7 +25,6 @@ from deploy.local.processes import ProcessCluster
 from deploy.local.program import Program
 from deploy.operations import etcd_auth
 from deploy.operations.alarms import faults
-from deploy.operations.etcd_advisories import access_control_warning
 from deploy.tls import certificates
 from deploy.tls.certificates import Holder
 from tests.deploy import small
@@ -96,17 +93,6 @@ def test_each_etcd_role_can_read_the_configuration_and_write_only_its_own_keys(
     assert allowed(topology, holder, Get(KEYS.configuration))
     assert {key for key in ALL if allowed(topology, holder, Put(key, b"x"))} == writable
     assert allowed(topology, holder, Delete(KEYS.leader)) == bool(writable)
-
-
-def test_init_warns_if_the_running_etcd_has_a_known_vulnerability(topology, monkeypatch, capsys):
-    monkeypatch.setattr(cluster_commands, "cluster_with_record", lambda *_: None)
-    monkeypatch.setattr(cluster_commands, "_init_etcd", lambda _: ({}, ""))
-    monkeypatch.setattr(cluster_commands, "starting_ledger", lambda *_: nullcontext())
-    cluster_commands.init.callback(
-        topology, auth=True, new_ledger=False, after_reference=None, as_json=False
-    )
-    expected = access_control_warning(etcd.version(etcd.find()))
-    assert capsys.readouterr().err.strip() == (expected or "")
 
 
 def test_etcd_health_and_leader_can_be_queried_with_authentication_on(topology):
