@@ -39,6 +39,7 @@ _CREATE_DATABASE: Final = r"""
 SET synchronous_commit = local; SET log_statement = none; SET log_min_error_statement = panic;
 SELECT $$CREATE ROLE {role} LOGIN PASSWORD '{password}'$$ WHERE to_regrole('{role}') IS NULL \gexec
 GRANT pg_read_all_stats TO {role};
+ALTER ROLE {role} SET log_min_error_statement = panic;
 SELECT 'CREATE DATABASE {role} OWNER {role}'
 WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = '{role}') \gexec
 """

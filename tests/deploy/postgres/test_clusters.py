@@ -23,6 +23,7 @@ from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from loadtest.client.request import JST
 from loadtest.stress.closed_loop import requests
+from node.postgres.connection import connect
 from tests.deploy.hosts.lab import Lab, one_site
 from tests.deploy.runbooks import Checkout, Runbook, await_state
 from tests.postgres_server import PostgresServer
@@ -92,6 +93,9 @@ def test_postgres_standby_is_recloned_and_the_cluster_survives_restarts(checkout
     """A PostgreSQL cluster keeps its payment through a standby rebuild and restarts."""
     checkout.shell("./kessai up -t postgres-3node; ./kessai pay --service credit --amount 100")
     book = Runbook("database", (), checkout)
+    with connect(checkout.cluster("postgres-3node").topology.database_dsn) as connection:
+        (level,) = connection.execute("SHOW log_min_error_statement").fetchone()
+    assert level == "panic", "a failed statement would be logged with its card tokens"
     assert "Leader" in book.inline("kessai patronictl list")
     assert "initialized a new cluster" in checkout.shell("./kessai logs a1.db -n 1000")
     book.inline("kessai patronictl reinit --force --wait postgres-3node a3")
