@@ -68,10 +68,6 @@ class EtcdAdmin:
         status = self._call(rpc.MaintenanceStub, "Status", rpc.StatusRequest())
         return int(status.raftTerm) if status.leader == status.header.member_id else 0
 
-    def version(self) -> str:
-        """The version of the responding member, such as "3.5.16"."""
-        return str(self._call(rpc.MaintenanceStub, "Status", rpc.StatusRequest()).version)
-
     def revision(self) -> int:
         """The revision of the responding member. It needs no quorum."""
         return int(self._call(rpc.MaintenanceStub, "Status", rpc.StatusRequest()).header.revision)
