@@ -78,8 +78,6 @@ def starting_ledger(cluster: ProcessCluster | SshCluster, consent: Consent) -> I
             "last daily file, or on the newest receipt"
         )
     record.check(topology, is_allowed=consent.allow_real_acquirers)
-    if warning := record.describe_lost_lines(topology):
-        click.echo(f"Warning: {warning}", err=True)
     cluster.used_serial = consent.after_reference
     reference_base(topology, cluster.used_serial)  # fails before the former id is forgotten
     if consent.new_ledger:

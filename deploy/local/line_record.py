@@ -15,6 +15,7 @@ import msgspec
 from deploy.clusters import ClusterError
 from deploy.local.folder import Folder
 from deploy.topology import Topology
+from deploy.topology.acquirers import SERVICES
 
 ALLOW_FLAG: Final = "--allow-real-acquirers"
 
@@ -33,7 +34,7 @@ class LineRecord(msgspec.Struct, frozen=True):
     format: int = _FORMAT
 
     def check(self, topology: Topology, *, is_allowed: bool) -> None:
-        """Raise `ClusterError` if this ledger's queue would reach the wrong acquirer."""
+        """Raise `ClusterError` if this ledger's queue would reach the wrong acquirer, or none."""
         cluster = topology.cluster
         for each in topology.simulated_acquirers:
             if each.name in self.real:
@@ -42,6 +43,14 @@ class LineRecord(msgspec.Struct, frozen=True):
                     "refunds and reversals a test acquirer of that name would consume: give the "
                     "test cluster another name"
                 )
+        has_lost_lines = bool(self.real) and not topology.real_acquirers
+        if has_lost_lines and set(topology.without_acquirer) != set(SERVICES):
+            raise ClusterError(
+                f"the ledger of {cluster} has used the real acquirer "
+                f"{', '.join(sorted(self.real))}, but this topology has none, so nobody would "
+                "charge its card payments. Put the acquirer back. If you charge them in another "
+                f"way, list {', '.join(SERVICES)} in `without_acquirer`"
+            )
         if is_allowed:
             return
         for name in topology.real_acquirers:
@@ -63,16 +72,6 @@ class LineRecord(msgspec.Struct, frozen=True):
         real = frozenset(topology.real_acquirers)
         tested = self.tested | {each.name for each in topology.simulated_acquirers}
         return LineRecord(self.real | real, tested - real, self.is_copy and not real)
-
-    def describe_lost_lines(self, topology: Topology) -> str:
-        """Return a warning if the ledger has used a real acquirer and now has none; else ""."""
-        if not self.real or topology.real_acquirers:
-            return ""
-        return (
-            f"the ledger of {topology.cluster} has used the real acquirer "
-            f"{', '.join(sorted(self.real))}, but this topology has none. The ledger approves card "
-            "payments by itself, and nobody charges them"
-        )
 
 
 class LineRecordFile:

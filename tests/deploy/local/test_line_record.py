@@ -24,6 +24,7 @@ CARDS = frozenset({"cards"})
 NONE = find("one-site-3node")
 REAL = replace(NONE, acquirers=(Acquirer("cards", "127.0.0.1:8583", ("CREDIT",)),))
 TEST = replace(NONE, acquirers=(replace(REAL.acquirers[0], simulated=True),))
+EXEMPT = replace(NONE, without_acquirer=("CREDIT", "UNIONPAY", "J_DEBIT", "DCC"))
 
 
 class Machine:
@@ -54,10 +55,18 @@ def machine(tmp_path):
     return Machine(tmp_path)
 
 
-def test_test_acquirer_never_takes_the_place_of_a_real_one(machine, capsys):
+def test_ledger_loses_its_last_real_acquirer_only_if_every_card_service_is_exempt(machine):
     machine.up(REAL)
-    machine.up(NONE)
-    assert "nobody charges them" in capsys.readouterr().err
+    for exempt in ((), ("CREDIT",)):
+        with pytest.raises(ClusterError, match="without_acquirer"):
+            machine.up(replace(NONE, without_acquirer=exempt), allow=True)
+    machine.up(EXEMPT)
+    machine.up(REAL)
+
+
+def test_test_acquirer_never_takes_the_place_of_a_real_one(machine):
+    machine.up(REAL)
+    machine.up(EXEMPT)
     with pytest.raises(ClusterError, match="would consume"):
         machine.up(TEST, allow=True)
 
