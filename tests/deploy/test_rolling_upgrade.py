@@ -28,6 +28,8 @@ COMMITS = {
     "0.9.0": "2a4a3e1",
 }
 *EARLIER, LATEST = COMMITS
+EARLIER_FOR_TWO_SITES = EARLIER[EARLIER.index("0.6.0") :]
+"""Older nodes do not answer an upgraded site that waits to hear from them (X8)."""
 TERMINALS = ("T1", "T2", "T3")
 
 
@@ -79,7 +81,7 @@ def paying_without_loss(checkout, cluster, release):
 
 
 @pytest.mark.parametrize(
-    "version", [*EARLIER, pytest.param(LATEST, marks=pytest.mark.soak(ci=True))]
+    "version", [*EARLIER_FOR_TWO_SITES, pytest.param(LATEST, marks=pytest.mark.soak(ci=True))]
 )
 def test_two_sites_lose_nothing_in_a_mixed_failover_a_rollback_and_an_upgrade(checkout, version):
     topology = (checkout.root / "deploy/topologies/renewed-3node.toml").read_text()

@@ -69,6 +69,7 @@ def test_notices_on_an_installed_host_need_only_their_directory(command, tmp_pat
 
 
 def test_bundle_prints_the_commands_to_install_and_to_upgrade(staging, monkeypatch):
+    monkeypatch.setenv("KESSAI_OFFLINE", "1")  # or it would search for a newer etcd
     monkeypatch.setattr("deploy.cli.bundle.write_bundle", lambda *_: Package("1", 1))
     output = kessai("bundle", "--out", "new").output
     for playbook in ("install.yml", "upgrade.yml"):

@@ -115,8 +115,11 @@ def test_ansible_inventory_lists_the_ca_fingerprints_of_each_host(tmp_path):
     assert inventory["all"]["hosts"]["h2"]["kessai_cas"] == trust.fingerprints(files)
 
 
-def test_missing_certificate_directory_prompts_advice_to_copy_the_existing_one(tmp_path):
+def test_missing_certificate_directory_prompts_advice_to_copy_the_existing_one(
+    tmp_path, monkeypatch
+):
     """Without local certificates, commands advise copying those of the installed cluster."""
+    monkeypatch.setenv("KESSAI_OFFLINE", "1")  # or it would search for a newer etcd
     file = tmp_path / "t.toml"
     file.write_text(one_site())
     assert "installed already, copy" in kessai("bundle", "-t", file, "--out", tmp_path / "b").stderr

@@ -154,6 +154,7 @@ def hosts_file(tmp_path):
 def test_bundle_names_its_etcd_and_the_next_bundle_keeps_it(
     hosts_file, binary, tmp_path, monkeypatch
 ):
+    monkeypatch.setenv("KESSAI_OFFLINE", "1")  # or it would search for a newer etcd
     packaged = []
     monkeypatch.setattr(
         package, "build", lambda *given: packaged.append(given[-1]) or package.Package("1", 4)
