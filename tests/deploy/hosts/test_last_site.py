@@ -89,7 +89,7 @@ def test_X8_hosts_that_boot_while_the_last_site_is_unreachable_approve_nothing(t
             )
         )
         assert status["active_site"] == "a"
-        assert pay(3000, 30).returncode == 2
+        assert pay(3000, 30).returncode == 3, "no node leads until the deadline"
 
         lab.set_link("osaka-3", "up")
         lab.await_success("osaka-3", "true")
