@@ -135,10 +135,11 @@ class ScriptedOperator:
         began_ms = self._cluster.now_ms()
         if not self._makes_progress(began_ms + within_s * 1000):
             decided_ms = began_ms + self._topology.operators.decide_s * 1000
+            way = recovery_path(self._topology, done, policy)
             if policy is not OperatorPolicy.WAIT and self._resume_waiting_site(decided_ms):
                 decided_ms = self._cluster.now_ms() + within_s * 1000  # that site may serve now
-            way = recovery_path(self._topology, done, policy)
-            self._note(f"payments have stopped; {way}")
+            else:
+                self._note(f"payments have stopped; {way}")
             if way is RecoveryPath.MANUAL:
                 self._fail_over(decided_ms)
             elif postgres := self._topology.postgres:

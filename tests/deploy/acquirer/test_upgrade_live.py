@@ -217,7 +217,7 @@ def test_nodes_of_0_9_0_store_the_decline_of_an_unrouted_payment_identically(che
     assert (pay("unionpay", 1), pay("credit", 0)) == ("91", "00")
     checkout.shell("./kessai audit --full")
     categories = reconcile(checkout, 0)["accounts"]["categories"]
-    assert categories["no_acquirer"]["records"] == 2
+    assert categories["no_acquirer"]["ledger_records"] == 2
 
     install(checkout, release)
     checkout.shell(f"./kessai restart {upgraded}; ./kessai audit --full; ./kessai down")

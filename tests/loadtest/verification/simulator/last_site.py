@@ -123,6 +123,9 @@ class LastSiteSimulation(World):
         self._old_disks: set[tuple[str, str]] = set()
         self.begin()
         self.run(2_500)
+        if self.etcd.configuration is None:  # a lost message can delay the initialisation
+            self.wait_until(lambda: "" if self.etcd.configuration else "it is not initialised")
+            self.advance(2_500)
         self._member_data = self._copy_keys()
 
     @property
