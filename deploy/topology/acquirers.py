@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, ClassVar, Final, get_args, get_type_hints
@@ -245,6 +245,16 @@ def _check_pem_text(path: Path) -> None:
                 "`openssl x509 -inform der`, `openssl pkey -inform der` or `openssl pkcs12 -nodes`"
             )
     files.read_text(path)
+
+
+def find_declined_services(
+    acquirers: Sequence[Acquirer], without_acquirer: Collection[str]
+) -> tuple[str, ...]:
+    """Return the card services of which some or all brands are declined for lack of an acquirer."""
+    if not acquirers:
+        return ()
+    routed = {name for each in acquirers if not each.brands for name in each.services}
+    return tuple(name for name in SERVICES if name not in {*routed, *without_acquirer})
 
 
 def likely_mistakes(acquirers: Sequence[Acquirer]) -> Iterator[str]:

@@ -17,7 +17,7 @@ from coordinator.runtime.addresses import join_address, split_address
 from coordinator.runtime.settings import WILDCARDS, path_addresses
 from coordinator.tls.connections import CLUSTER_CA, Credentials, Role, credentials
 from deploy.inputs import schema
-from deploy.topology.acquirers import SERVICES, AcquiredService, Acquirer
+from deploy.topology.acquirers import AcquiredService, Acquirer
 from deploy.topology.firewall import Firewall
 from deploy.topology.hosts import Host
 from deploy.topology.postgres import LOCAL_ROLE, DatabaseServer, Patroni, Postgres, format_dsn
@@ -220,12 +220,10 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     charge those in another way."""
     retention: Retention | None = None
     firewall: Firewall | None = None
-    # Not a setting: a site always waits (X8). Up to 0.9.0, topologies were stored with this key,
-    # also inside evidence, reviews and etcd's records.
-    wait_for_other_site: bool | msgspec.UnsetType = msgspec.UNSET
+    wait_for_other_site: bool | msgspec.UnsetType = msgspec.UNSET  # obsolete: a site always waits
 
     def __post_init__(self) -> None:
-        """Drop the obsolete key, so that it is neither compared nor stored again."""
+        """Drop the obsolete key, which earlier topologies, evidence and reviews still hold."""
         msgspec.structs.force_setattr(self, "wait_for_other_site", msgspec.UNSET)
 
     @property
@@ -237,14 +235,6 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def real_acquirers(self) -> tuple[str, ...]:
         """The names of the acquirers that are not simulated."""
         return tuple(each.name for each in self.acquirers if not each.simulated)
-
-    @property
-    def declined_services(self) -> tuple[str, ...]:
-        """The card services of which some or all brands are declined for lack of an acquirer."""
-        if not self.acquirers:
-            return ()
-        routed = {name for each in self.acquirers if not each.brands for name in each.services}
-        return tuple(name for name in SERVICES if name not in {*routed, *self.without_acquirer})
 
     @property
     def simulated_acquirers(self) -> tuple[Acquirer, ...]:

@@ -24,6 +24,7 @@ from deploy.clusters.directory import directory
 from deploy.operations.cutover import Step
 from deploy.state import STATE
 from deploy.topology import Topology, find
+from deploy.topology.acquirers import find_declined_services
 from loadtest.cli.drill.batch import drill_junit_option, write_junit
 from loadtest.cli.drill.execution import run_and_print, runs_as_json
 from loadtest.cli.drill.exit_status import DrillCommand
@@ -53,7 +54,8 @@ def _test_payments(topology: Topology, at_ms: int) -> Sequence[str]:
     uses the same keys. Services that a real acquirer decides, or that lack one, are left out.
     """
     real_acquirers = find_real_acquirers(topology)
-    omitted = {*real_acquirers, *(Service[name] for name in topology.declined_services)}
+    declined = find_declined_services(topology.acquirers, topology.without_acquirer)
+    omitted = {*real_acquirers, *(Service[name] for name in declined)}
     for service, name in real_acquirers.items():
         click.echo(
             f"Warning: no test payment of {service.name}, because {name} is a real acquirer: "

@@ -18,6 +18,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.acquirer_status import find_stopped_services
 from deploy.merchants.leader import LeaderConnection, NoLeaderError
 from deploy.topology import Endpoint, Topology
+from deploy.topology.acquirers import find_declined_services
 from node.ledger.windows import Windows, decode_windows
 
 FILE: Final = "status.json"
@@ -81,6 +82,7 @@ class Monitor:
         topology = self._topology()
         offered = {site.name: site.services for site in topology.sites}
         stopped, partly_stopped = find_stopped_services(status, topology.without_acquirer)
+        declined = find_declined_services(topology.acquirers, topology.without_acquirer)
         routed = {name for acquirer in topology.acquirers for name in acquirer.services}
         return Snapshot(
             at_ms=wall_ms(),
@@ -88,7 +90,7 @@ class Monitor:
             services=offered.get(status.site, ()),
             stopped=stopped,
             partly_stopped=partly_stopped,
-            unrouted=tuple(name for name in topology.declined_services if name not in routed),
+            unrouted=tuple(name for name in declined if name not in routed),
         )
 
     def _save_snapshot(self) -> None:

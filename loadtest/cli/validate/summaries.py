@@ -23,7 +23,7 @@ from deploy.operations import service_windows
 from deploy.plurals import count_of
 from deploy.reconciliation.comparison import open_reconciliation
 from deploy.reconciliation.model import Category
-from deploy.topology.acquirers import check_files, likely_mistakes
+from deploy.topology.acquirers import check_files, find_declined_services, likely_mistakes
 from loadtest.availability import assumptions
 from loadtest.cli.validate import first_rows
 from loadtest.cli.validate.kinds import is_topology_name
@@ -57,7 +57,7 @@ def _read_topology(file: Path, warn: _Warn) -> _Understood:
         warn(f"{file}: {warning}")
     counts, lines = _counts(site=len(loaded.sites), node=len(loaded.nodes))
     routes = [each.describe() for each in loaded.acquirers]
-    if declined := loaded.declined_services:
+    if declined := find_declined_services(loaded.acquirers, loaded.without_acquirer):
         routes.append(f"declined with code 91 unless routed above: {', '.join(declined)}")
     return counts, [*lines, *routes]
 

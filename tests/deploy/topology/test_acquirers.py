@@ -232,7 +232,6 @@ def test_validate_names_the_services_that_are_declined(load, tmp_path, tables, d
     base, text = tmp_path / "base.toml", (topology.FOLDER / "postgres-3node.toml").read_text()
     base.write_text(f'without_acquirer = ["unionpay", "j-debit"]\n{text}')
     loaded = load(*tables, base=base)
-    assert loaded.declined_services == declined
     exempt = loaded.settings("a1", tmp_path).without_acquirer
     assert exempt == (("UNIONPAY", "J_DEBIT") if tables else ())
     lines = kessai("validate", tmp_path / "mine.toml").stdout.splitlines()
