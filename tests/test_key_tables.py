@@ -24,8 +24,11 @@ PAGES = {
     "topology.md": {"topology": Topology},
     "drill-files.md": {"drill": Drill, "method": ShortForm},
 }
-# The first two come from the file's path.
-NOT_KEYS = ("drill.name", "drill.is_built_in", *(f"drill.thresholds.{e}" for e in OF_LOAD_TESTS))
+NOT_KEYS = (
+    *("drill.name", "drill.is_built_in"),  # these come from the file's path
+    *(f"drill.thresholds.{key}" for key in OF_LOAD_TESTS),
+    "topology.wait_for_other_site",  # only stored topologies have it
+)
 # `kessai drill steps` and traffic.md have the keys of these tables.
 DESCRIBED_ELSEWHERE = ("drill.steps", "drill.load.mix")
 

@@ -183,7 +183,6 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         "without_acquirer",
         "retention",
         "firewall",
-        "wait_for_other_site",
     )
 
     cluster: Name
@@ -216,14 +215,16 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rebuild: Rebuild = Rebuild()
     acquirers: tuple[Acquirer, ...] = ()
     without_acquirer: tuple[AcquiredService, ...] = ()
-    """Card services whose payments the ledger is [meant to decide by
-    itself](acquirers.md#card-payments-without-an-acquirer), such as `["dcc"]`."""
+    """Card services, such as `["dcc"]`, whose payments the ledger [decides by
+    itself](acquirers.md#card-payments-without-an-acquirer) if no acquirer takes them. You must
+    charge those in another way."""
     retention: Retention | None = None
     firewall: Firewall | None = None
-    wait_for_other_site: bool = False
-    """Whether a site that has wholly restarted [waits for the
-    other](operations/last-site.md#a-site-waits-after-a-restart), which may have taken over. It has
-    no effect with one site, an external etcd or PostgreSQL."""
+    wait_for_other_site: bool | msgspec.UnsetType = msgspec.UNSET  # obsolete: a site always waits
+
+    def __post_init__(self) -> None:
+        """Drop the obsolete key, which earlier topologies, evidence and reviews still hold."""
+        msgspec.structs.force_setattr(self, "wait_for_other_site", msgspec.UNSET)
 
     @property
     def allows_last_site(self) -> bool:
@@ -412,7 +413,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             postgres=self._postgres_settings(),
             rebuild=self.rebuild if self.rebuild.automatic else Rebuild(),
             acquirers=tuple(each.link_settings(site.name) for each in self.acquirers),
-            wait_for_other_site=self.wait_for_other_site and self.allows_last_site,
+            without_acquirer=self.without_acquirer if self.acquirers else (),
         )
 
     def _postgres_settings(self) -> PostgresSettings | msgspec.UnsetType:

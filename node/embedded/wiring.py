@@ -187,7 +187,7 @@ class Wiring:
             health=READY,
             log_format=newest_format(),
             restored=recovered.restored,
-            is_waiting=settings.wait_for_other_site,
+            is_waiting=settings.may_be_given_up,  # X8
         )
         return Session(
             environment.etcd,
@@ -298,6 +298,7 @@ class Wiring:
             self.engine,
             self._settings.acquirers,
             self._environment.connect_to_acquirer,
+            without_acquirer=self._settings.without_acquirer,
             log=self._environment.log_acquirer,
             clock_ms=self._stamps.peek,
             is_serving=self.engine.is_serving,

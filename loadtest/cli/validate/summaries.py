@@ -23,7 +23,7 @@ from deploy.operations import service_windows
 from deploy.plurals import count_of
 from deploy.reconciliation.comparison import open_reconciliation
 from deploy.reconciliation.model import Category
-from deploy.topology.acquirers import check_files, likely_mistakes
+from deploy.topology.acquirers import check_files, find_declined_services, likely_mistakes
 from loadtest.availability import assumptions
 from loadtest.cli.validate import first_rows
 from loadtest.cli.validate.kinds import is_topology_name
@@ -53,10 +53,13 @@ def _read_topology(file: Path, warn: _Warn) -> _Understood:
     loaded = topology.find(str(file)) if is_topology_name(file) else topology.load(file)
     with naming(file):
         check_files(loaded.acquirers)
-    for warning in likely_mistakes(loaded.acquirers, loaded.without_acquirer):
+    for warning in likely_mistakes(loaded.acquirers):
         warn(f"{file}: {warning}")
     counts, lines = _counts(site=len(loaded.sites), node=len(loaded.nodes))
-    return counts, [*lines, *(each.describe() for each in loaded.acquirers)]
+    routes = [each.describe() for each in loaded.acquirers]
+    if declined := find_declined_services(loaded.acquirers, loaded.without_acquirer):
+        routes.append(f"declined with code 91 unless routed above: {', '.join(declined)}")
+    return counts, [*lines, *routes]
 
 
 def _read_assumptions(file: Path, _: _Warn) -> _Understood:

@@ -15,7 +15,7 @@ from deploy.local.folder import Folder
 from deploy.local.line_record import LineRecord, LineRecordFile
 from deploy.operations.initialisation import plan_of, reference_base
 from deploy.topology import find
-from deploy.topology.acquirers import Acquirer, likely_mistakes
+from deploy.topology.acquirers import Acquirer
 from kessai_wire.control_pb2 import NodeStatus
 from node.ledger import references
 from node.ledger.references import CLOCK_SPAN, FAILOVER_GAP, new_ledger_base, reference_offset
@@ -24,6 +24,7 @@ CARDS = frozenset({"cards"})
 NONE = find("one-site-3node")
 REAL = replace(NONE, acquirers=(Acquirer("cards", "127.0.0.1:8583", ("CREDIT",)),))
 TEST = replace(NONE, acquirers=(replace(REAL.acquirers[0], simulated=True),))
+EXEMPT = replace(NONE, without_acquirer=("CREDIT", "UNIONPAY", "J_DEBIT", "DCC"))
 
 
 class Machine:
@@ -54,10 +55,18 @@ def machine(tmp_path):
     return Machine(tmp_path)
 
 
-def test_test_acquirer_never_takes_the_place_of_a_real_one(machine, capsys):
+def test_ledger_loses_its_last_real_acquirer_only_if_every_card_service_is_exempt(machine):
     machine.up(REAL)
-    machine.up(NONE)
-    assert "nobody charges them" in capsys.readouterr().err
+    for exempt in ((), ("CREDIT",)):
+        with pytest.raises(ClusterError, match="without_acquirer"):
+            machine.up(replace(NONE, without_acquirer=exempt), allow=True)
+    machine.up(EXEMPT)
+    machine.up(REAL)
+
+
+def test_test_acquirer_never_takes_the_place_of_a_real_one(machine):
+    machine.up(REAL)
+    machine.up(EXEMPT)
     with pytest.raises(ClusterError, match="would consume"):
         machine.up(TEST, allow=True)
 
@@ -147,12 +156,3 @@ def test_N5_base_is_stored_added_to_the_offset_and_covered_by_a_backup():
     assert reference_offset(based) == 4 * FAILOVER_GAP + 1
     status = NodeStatus(given_up=["b1/d"], reference_base=based.reference_base)
     assert references.failover_offset(lineage_of(status)[1]) >= reference_offset(based)
-
-
-def test_card_services_without_an_acquirer_are_named_beside_a_real_one():
-    (warning,) = likely_mistakes(REAL.acquirers, ("J_DEBIT",))
-    assert "DCC" in warning
-    assert "UNIONPAY" in warning
-    assert "J_DEBIT" not in warning
-    assert not list(likely_mistakes(REAL.acquirers, ("DCC", "UNIONPAY", "J_DEBIT")))
-    assert not list(likely_mistakes(TEST.acquirers))
