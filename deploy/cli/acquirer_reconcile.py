@@ -90,12 +90,6 @@ from deploy.topology import Topology
 )
 @map_option
 @click.option(
-    "--strict",
-    "is_strict",
-    is_flag=True,
-    help="Refuse a file with a column or sheet that is neither read nor named by a --map rule.",
-)
-@click.option(
     "--csv",
     "csv_path",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -114,7 +108,6 @@ def reconcile(
     merchants: Sequence[str],
     compares_merchants: bool,
     mapping: TableMapping,
-    is_strict: bool,
     csv_path: Path | None,
     as_json: bool,
 ) -> None:
@@ -138,7 +131,7 @@ def reconcile(
     period = Period(tuple(sorted(set(dates))), since_ms, until_ms, ids, round(1000 * margin_s))
     with (
         _exit_without_result(),
-        open_reconciliation(file, mapping, is_strict=is_strict) as reconciliation,
+        open_reconciliation(file, mapping) as reconciliation,
     ):
         for each in filter(None, (file, previous)):
             if csv_path and _is_same_file(csv_path, each):

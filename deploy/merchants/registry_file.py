@@ -20,7 +20,7 @@ from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.tables.summary import TableSummary
 from deploy.inputs.tables.totals import is_certain
 from deploy.inputs.tables.vocabulary import MERCHANT, TERMINAL
-from deploy.inputs.values import InputError, did_you_mean, quote
+from deploy.inputs.values import InputError, quote
 from deploy.merchants import fields
 from deploy.merchants.registry import Registry
 from node.ledger.registry import Channel, Contact, Merchant
@@ -116,10 +116,11 @@ def read_with_summary(
     drafts: dict[str, _Draft] = {}
     found = Registry()
     doubts: dict[str, list[str]] = {}
-    table = None if path.suffix.lower() == ".toml" else CsvTable(path, COLUMNS, mapping)
+    is_toml = path.suffix.lower() == ".toml"
+    table = None if is_toml else CsvTable(path, COLUMNS, mapping, kind="merchants")
     if mapping and not table:
         raise InputError(f"{path}: mapping rules apply to a CSV file or a workbook, not to TOML")
-    for where, cells in _table_rows(table, warn) if table else _toml_rows(path):
+    for where, cells in _table_rows(table) if table else _toml_rows(path):
         with files.naming(f"{path}: {where}"):
             with files.naming("merchant" if table else "id"):
                 if table and drafts and not cells["merchant"]:
@@ -222,7 +223,7 @@ def _add_terminals(terminals: dict[str, str], merchant: str, text: str) -> set[s
     return doubts
 
 
-def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
+def _table_rows(table: CsvTable) -> _Rows:
     """Yield the merchant rows of a CSV file or workbook."""
 
     @cache
@@ -241,9 +242,6 @@ def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
             if not fields.is_placeholder(row[column]):
                 row.parse(column, _SINGLE_VALUED[column])
         yield f"line {row.line}", {k: _unescape(k, text) for k, text in row.cells.items()}
-    absent = [each.name for each in COLUMNS if each.name not in table.found]
-    if ignored := [f"{quote(each)}{did_you_mean(each, absent)}" for each in table.ignored]:
-        warn(f"{table.path}: ignored columns: {', '.join(ignored)}")
 
 
 def _check_terminal_column(table: CsvTable) -> None:

@@ -27,13 +27,12 @@ from deploy.reconciliation.cut_offs import compare_across_cut_offs
 from deploy.reconciliation.daily_file import DailyFile, OtherRow, read_other_row
 from deploy.reconciliation.ledger_reader import LedgerReader
 from deploy.reconciliation.ledger_side import LedgerSide
-from deploy.reconciliation.merchants import are_own_numbers
 from deploy.reconciliation.model import Category, FileRow, Finding, LedgerRow, LeftOut
 from deploy.reconciliation.model import Period as Period
 from deploy.reconciliation.periods import (
     DATES_MAX,
     find_business_dates,
-    find_late_rule,
+    find_late_dates,
     find_previous_period,
 )
 from deploy.reconciliation.references import ReferenceRestorer
@@ -80,32 +79,22 @@ class Summary(msgspec.Struct, frozen=True):
 
 
 @contextmanager
-def open_reconciliation(
-    path: Path, mapping: TableMapping = NO_MAPPING, *, is_strict: bool = False
-) -> Iterator[Reconciliation]:
-    """Read a daily file. Raises `InputError`, or `OSError` if the temporary database fails.
-
-    With `is_strict`, unread columns and sheets need a rule, as do the acquirer's merchant numbers.
-    """
+def open_reconciliation(path: Path, mapping: TableMapping = NO_MAPPING) -> Iterator[Reconciliation]:
+    """Read a daily file. Raises `InputError`, or `OSError` if the temporary database fails."""
     with open_scratch() as scratch:
-        yield Reconciliation(scratch, path, mapping, is_strict=is_strict)
+        yield Reconciliation(scratch, path, mapping)
 
 
 class Reconciliation:
     """One comparison of a file with the ledger. Memory use does not depend on their sizes."""
 
-    def __init__(
-        self, scratch: Scratch, path: Path, mapping: TableMapping, *, is_strict: bool
-    ) -> None:
+    def __init__(self, scratch: Scratch, path: Path, mapping: TableMapping) -> None:
         self._scratch = scratch
         self._path = path
         self._accounts = Accounts()
         self._totals = {category: Total() for category in Category}
         self._daily = DailyFile(path, mapping)
-        self._is_strict = is_strict
         self._has_previous = False
-        if is_strict:
-            self._daily.table.require_rules()
         self._daily.table.on_breach = self._store_breach
         scratch.load_file(self._read_file())
         self._input = self._daily.table.summary()
@@ -163,13 +152,13 @@ class Reconciliation:
             self._store(finding)
         traits = FileTraits(
             codes=codes,
-            compares_merchants=compares_merchants and not self._detect_own_merchant_numbers(),
+            compares_merchants=compares_merchants,
             is_chronological=self._scratch.is_chronological(),
             has_live_times=self._scratch.has_live_times(),
             period=period,
             horizon=ledger.horizon,
             omits=self._daily.table.mapping.omits,
-            late=find_late_rule(self._scratch.query, given, is_strict=self._is_strict),
+            late_dates=find_late_dates(self._scratch.query, given),
             previous=self._join_previous(period, acquirer) if self._has_previous else None,
         )
         payments = self._store_payments(acquirer, traits)
@@ -303,19 +292,6 @@ class Reconciliation:
         self._scratch.join_previous(period)
         return find_previous_period(self._scratch.query, period, acquirer)
 
-    def _detect_own_merchant_numbers(self) -> bool:
-        """Warn and return True if the file has the acquirer's numbers, and no rule maps them."""
-        if self._is_strict or "merchant" in self._daily.table.mapping.values:
-            return False
-        pairs = self._scratch.read_merchant_pairs()
-        if not are_own_numbers(pairs, self._scratch.read_ledger_merchants()):
-            return False
-        self._warnings.append(
-            "none of the file's merchant ids is the ledger's, but they correspond one to one, so "
-            "they count as the acquirer's own. To compare them, pass --map value.merchant.NUMBER=ID"
-        )
-        return True
-
     def _split_headings(self, also_compared: set[str]) -> tuple[list[str], list[str]]:
         """Return the headings that must match the ledger or a declaration, and all the others."""
         names = _COMPARED_COLUMNS | also_compared
@@ -444,7 +420,8 @@ class Reconciliation:
             self._warn_of_copied_rows()
         if Category.MERCHANT_DIFFERS in differences:
             self._warnings.append(
-                "if the acquirer has its own numbers for merchants, pass --no-compare-merchants"
+                "if the acquirer has its own numbers for merchants, map them with "
+                "--map value.merchant.NUMBER=ID, or pass --no-compare-merchants"
             )
         if Category.UNCLEAR_TIME in differences:
             self._warn_if_absent("processed_at", ", so the order of the rows is unknown")
@@ -459,7 +436,7 @@ class Reconciliation:
 
     def _warn_if_absent(self, column: str, consequence: str) -> None:
         if column not in self._input.columns:
-            headings = list_headings(self._input.ignored_columns)
+            headings = list_headings(self._input.ruled_columns)
             rule = format_rule(f"column.{column}", "HEADING")
             advice = f". If it is one of {headings}, name it with {rule}" if headings else ""
             self._warnings.append(f"there is no {column} column{consequence}{advice}")

@@ -2,7 +2,7 @@
 
 A record at a cut-off may be in the file on either side of it. The previous file settles the
 period's start: together, the two files must have each such record once. Any other cut-off is open.
-A late record is treated as one at the start, unless the `LateRule` requires it in this file.
+A late record is treated as one at the start, unless its date is one of the `late_dates`.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ def _is_open(record: LedgerRow, traits: FileTraits, *, is_late: bool) -> bool:
     if traits.previous:
         return False
     if is_late:
-        return not traits.late.requires(record)
+        return record.business_date not in traits.late_dates
     return _is_at(period.since_ms, record, period)
 
 

@@ -70,6 +70,7 @@ COLUMNS: Final = (
         fallbacks=("売上金額", *vocabulary.AMOUNT.fallbacks),
     ),
     Column("response_code", ("resp code", "応答コード", "レスポンスコード", "結果コード")),
+    Column("approval_code", fallbacks=("承認番号",)),
     vocabulary.MERCHANT,
     vocabulary.TERMINAL,
     Column("business_date", ("営業日",), fallbacks=_CALENDAR_DATES, has_dates=True),
@@ -99,7 +100,6 @@ _AMOUNT_DIGITS: Final = 12
 _SKIPPED_MESSAGE: Final = (
     "has an RRN, but is no row of the table; correct it, or pass --map ignore.line=NUMBER"
 )
-_BESIDE_TABLE: Final = "has an RRN to the right of the table; move it, or give its column a heading"
 _SECOND_MS: Final = 1000
 _MINUTE_MS: Final = 60_000
 _NO_TIME: Final = (None, 1)
@@ -136,7 +136,7 @@ class DailyFile:
     """The rows of a daily file, streamed. The constructor and iteration raise `InputError`."""
 
     def __init__(self, path: Path, mapping: TableMapping = NO_MAPPING) -> None:
-        self.table = CsvTable(path, COLUMNS, mapping, for_comparison=True)
+        self.table = CsvTable(path, COLUMNS, mapping, kind="daily")
         self.table.is_described_total = lambda row: (
             not _find_type(row["type"]) and bool(find_described_label(row, self.table))
         )
@@ -185,9 +185,6 @@ class DailyFile:
                 elif total := self._read_total(row):
                     store(total)
                 continue
-            beside = row.values[len(self.table.headings) :]
-            if beside and any(re.fullmatch(_CERTAIN_RRN, each) for each in beside):
-                self.table.warn(row.line, _BESIDE_TABLE, may_hide_rows=True)
             kind = _find_type(row["type"])
             self._has_fees |= kind == Category.FEE_OR_PAYOUT
             try:

@@ -140,8 +140,6 @@ def _describe_inputs(summary: Summary) -> Iterator[str]:
     rows, columns, *others = summary.input.describe()
     yield f"File:     {rows}"
     yield from (f"          {each}" for each in (columns, *others))
-    if summary.input.ignored_columns:
-        yield f"          ignored columns: {list_headings(summary.input.ignored_columns)}"
     if summary.checked_totals:
         right = summary.checked_totals - summary.totals[Category.TOTAL_DIFFERS].count
         yield f"          its own totals: {right:,} of {summary.checked_totals:,} add up"

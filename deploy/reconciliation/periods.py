@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from dataclasses import dataclass
 from typing import Final
 
 from deploy.inputs.values import InputError
-from deploy.reconciliation.model import LedgerRow, Period, date_in_japan
+from deploy.reconciliation.model import Period, date_in_japan
 from deploy.reconciliation.references import Query
 from node.ledger.horizon import add_days
 
@@ -15,28 +13,16 @@ DATES_MAX: Final = 1000
 _DAY_MS: Final = 86_400_000
 
 
-@dataclass(frozen=True, slots=True)
-class LateRule:
-    """Which late records (`Period.is_late`) a file must have, if the previous one is not given.
+def find_late_dates(query: Query, given: Period) -> set[int]:
+    """Return the dates whose late records (`Period.is_late`) the table `file` must have.
 
-    Any other may be in the file of its own date. `dates` are those that this file has late rows
-    of, which shows that the acquirer puts them here.
+    They are those that it has rows of, which shows that the acquirer puts them here, unless
+    `given` names the dates. Any other late record may be in the file of its own date.
     """
-
-    requires_all: bool = False
-    dates: Collection[int] = ()
-
-    def requires(self, record: LedgerRow) -> bool:
-        """Whether this file must have a late record."""
-        return self.requires_all or record.business_date in self.dates
-
-
-def find_late_rule(query: Query, given: Period, *, is_strict: bool) -> LateRule:
-    """Return the rule for the table `file`. Its dates count only if `given` names none."""
     has_late_records = any(query("SELECT 1 FROM ledger WHERE is_due AND NOT is_covered LIMIT 1"))
-    if is_strict or given.business_dates or not has_late_records:
-        return LateRule(requires_all=is_strict)
-    return LateRule(dates={day for (day,) in query("SELECT DISTINCT business_date FROM file")})
+    if given.business_dates or not has_late_records:
+        return set()
+    return {day for (day,) in query("SELECT DISTINCT business_date FROM file")}
 
 
 def find_business_dates(query: Query) -> tuple[int, ...]:

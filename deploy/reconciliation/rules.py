@@ -24,7 +24,6 @@ from deploy.reconciliation.model import (
     Period,
     PreviousRow,
 )
-from deploy.reconciliation.periods import LateRule
 from deploy.reconciliation.times import (
     CLOCK_TOLERANCE_MS,
     DELAY_MAX_MS,
@@ -51,6 +50,7 @@ class FileTraits:
     `has_live_times` says that most payments have the same time in the file as in the ledger, so
     its times are not those of a later batch. Business dates before `horizon` are archived.
     `omits` has the rules of that name. If the previous file was given, `previous` is its period.
+    If not, this file must have the late records of the `late_dates`.
     """
 
     codes: Codes = DEFAULT_CODES
@@ -60,7 +60,7 @@ class FileTraits:
     period: Period = field(default_factory=Period)
     horizon: int = 0
     omits: Collection[str] = ()
-    late: LateRule = field(default_factory=LateRule)
+    late_dates: Collection[int] = ()
     previous: Period | None = None
 
 
@@ -367,7 +367,7 @@ class _Payment:
             if is_older or (is_delayed and row.type not in PAYMENT_TYPES):
                 remark = f"a second {row.type}, if another file has it too"
                 lag_ms = (row.processed_ms or 0) - record.at_ms
-                if previous or self._traits.late.requires_all or lag_ms > _OUTAGE_MAX_MS:
+                if previous or lag_ms > _OUTAGE_MAX_MS:
                     return Category.UNCLEAR_TIME, remark
                 verdict = Category.AT_CUT_OFF, remark
         return verdict

@@ -212,17 +212,6 @@ class Scratch:
         query = f"SELECT {_FILE_ROW} FROM previous WHERE payment = ? AND code = '00' ORDER BY line"
         return [PreviousRow(*cells) for cells in self.query(query, payment)]
 
-    def read_merchant_pairs(self) -> Iterator[tuple[str, str]]:
-        """Yield the file's and the ledger's merchant ids that an approved row connects."""
-        query = """SELECT DISTINCT f.merchant, l.merchant FROM file AS f CROSS JOIN ledger AS l
-            ON l.payment = f.payment WHERE f.code = '00' AND f.merchant != ''"""
-        return self.query(query)
-
-    def read_ledger_merchants(self) -> Iterator[str]:
-        """Yield each merchant id in the table `ledger`."""
-        for (merchant,) in self.query("SELECT DISTINCT merchant FROM ledger"):
-            yield merchant
-
     def is_chronological(self) -> bool:
         """Whether no row of the file has an earlier time than the row above it."""
         query = "SELECT processed_ms FROM file WHERE processed_ms IS NOT NULL ORDER BY line"

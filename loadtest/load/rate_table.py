@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ from typing import Final
 
 from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
 from deploy.inputs.tables.header import fold
-from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
+from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.values import InputError, clean, parse_number, quote
 from kessai_wire.values import JST
 from loadtest.load.schedule import MAX_RATE, MAX_TERMINALS, Profile
@@ -45,6 +46,12 @@ RATE: Final = Column(
     units=_UNITS_S,
     numeric=True,
 )
+_NAMES_A_RATE: Final = re.compile(
+    r"rate|[trq]ps|throughput|^value|(/|per)(s(ec(ond)?)?(?![a-z])|秒)|レート|秒間|毎秒"
+)
+"""Part of a heading whose numbers are per second unless it says otherwise."""
+_NAMES_A_COUNT: Final = re.compile(r"count|requests|transactions|payments|sales|件|数")
+_NAMES_A_PERIOD: Final = re.compile(r"/|per|毎|あたり|当た?り")
 MAX_ROWS: Final = 100_000
 _RATE_PER_TERMINAL: Final = 4
 _MIN_TERMINALS: Final = 100
@@ -70,7 +77,7 @@ def load_rate_table(
 
     `peak_rate` scales the rates so that the highest one equals it.
     """
-    table = CsvTable(path, (*TIME_COLUMNS, RATE), mapping)
+    table = CsvTable(path, (*TIME_COLUMNS, RATE), mapping, kind="rate-table")
     reader = TimeReader(table, intervals=True)
     times, rates, end_s = _read_steps(table, reader)
     peak, duration_s = max(rates), end_s - times[0]
@@ -107,12 +114,13 @@ def _read_steps(table: CsvTable, reader: TimeReader) -> tuple[list[float], list[
     """Read a rate table's start times and rates, and the time at which its last step ends."""
     times: list[float] = []
     rates: list[float] = []
-    end_s, rows = None, 0
+    end_s, rows, has_bare_number = None, 0, False
     for row in table:
         if row.labels and reader.peek(row) is None:
             table.skip(row, TOTAL)
             continue
         at_s, rate = reader.read(row), _read_rate(table, row)
+        has_bare_number |= bool(rate) and _split_unit(row["rate"]) is None
         if times and (at_s <= times[-1] or (end_s is not None and at_s < end_s)):
             raise row.error("time: must be later than the previous row; past midnight, add dates")
         if (rows := rows + 1) > MAX_ROWS:
@@ -126,22 +134,64 @@ def _read_steps(table: CsvTable, reader: TimeReader) -> tuple[list[float], list[
     reader.finish()
     if (rows < 2 and end_s is None) or not any(rates):
         raise InputError(f"{table.path}: expected at least two rows, and a rate above 0")
+    bounds = times if end_s is None else [*times, end_s]
+    step_s = round(min(later - earlier for earlier, later in itertools.pairwise(bounds)), 3)
+    if has_bare_number:
+        _require_period(table, step_s)
     if end_s is not None:
         return times, rates, end_s
+    if _has_counts(table) and step_s == _UNITS_S.get(table.units["rate"], 1):
+        times, rates = _end_each_count(times, rates, step_s)
     if rates[-1]:
         return times, rates, 2 * times[-1] - times[-2]
     return times[:-1], rates[:-1], times[-1]
 
 
-def _parse_rate(text: str, column_unit: str) -> float:
-    """Parse a number into requests/s. It may end in a unit, as in `20.4 req/s`."""
+def _require_period(table: CsvTable, step_s: float) -> None:
+    """Raise `InputError` unless the numbers of rows that are `step_s` apart have a known period."""
+    if table.units["rate"] or step_s == 1 or _NAMES_A_RATE.search(table.heading("rate")):
+        return
+    units = (unit for unit, period_s in _UNITS_S.items() if period_s == step_s)
+    unit = next((each for each in units if each.startswith("req/")), "req/PERIOD")
+    raise InputError(
+        f"{table.path}: {quote(table.headings[table.found['rate']])} names no period, and the "
+        f"rows are {step_s:,g} s apart; if it counts the requests of each row, pass "
+        f"{format_rule('unit.rate', unit)}, or if it is a rate, {format_rule('unit.rate', 'req/s')}"
+    )
+
+
+def _has_counts(table: CsvTable) -> bool:
+    """Whether the heading names a number of requests, and not a rate that lasts."""
+    heading = table.heading("rate")
+    is_rate = _NAMES_A_RATE.search(heading) or _NAMES_A_PERIOD.search(heading)
+    return bool(_NAMES_A_COUNT.search(heading)) and not is_rate
+
+
+def _end_each_count(
+    times: list[float], rates: list[float], period_s: float
+) -> tuple[list[float], list[float]]:
+    """Send nothing in a period without a row, because a query omits a count of 0."""
+    steps = dict(zip(times, rates, strict=True))
+    for at_s, next_s in itertools.pairwise([*times, math.inf]):
+        if steps[at_s] and round(next_s - at_s, 3) > period_s:
+            steps[at_s + period_s] = 0
+    return sorted(steps), [steps[at_s] for at_s in sorted(steps)]
+
+
+def _split_unit(text: str) -> tuple[str, int] | None:
+    """Split a cell such as `20.4 req/s` into its number and its period in seconds."""
     parts = re.fullmatch(r"([\d,.]+) *([^\d,.].*)", clean(text))
-    if parts is None or fold(parts[2]) not in _UNITS_S:
+    return (parts[1], _UNITS_S[fold(parts[2])]) if parts and fold(parts[2]) in _UNITS_S else None
+
+
+def _parse_rate(text: str, column_unit: str) -> float:
+    """Parse a number into requests/s. It may end in a unit."""
+    if (parts := _split_unit(text)) is None:
         return parse_number(text) / _UNITS_S.get(column_unit, 1)
-    period_s = _UNITS_S[fold(parts[2])]
+    number, period_s = parts
     if period_s != _UNITS_S.get(column_unit, period_s):
         raise InputError(f"{quote(text)} has another unit than its column, {quote(column_unit)}")
-    return parse_number(parts[1]) / period_s
+    return parse_number(number) / period_s
 
 
 def _read_rate(table: CsvTable, row: Row) -> float:
@@ -150,6 +200,10 @@ def _read_rate(table: CsvTable, row: Row) -> float:
     if not 0 <= rate <= MAX_RATE:
         raise row.error(f"rate: expected 0 to {MAX_RATE:,} requests/s, not {rate:g}")
     # Semicolons are the separator where the comma is the decimal mark.
-    if table.separator == ";" and re.fullmatch(r"[1-9]\d{0,2}[.,]\d{3}", clean(row["rate"])):
-        table.warn(row.line, "the rate is read with '.' as the decimal mark and ',' for thousands")
+    is_ambiguous = re.fullmatch(r"[1-9]\d{0,2}[.,]\d{3}", clean(row["rate"]))
+    if table.separator == ";" and is_ambiguous and not table.mapping.decimal_mark:
+        raise row.error(
+            f"rate: {quote(row['rate'])} may have decimals or thousands; "
+            "pass --map decimal=point or --map decimal=comma"
+        )
     return rate

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from deploy.inputs.tables.summary import TableSummary
-from deploy.inputs.values import quote
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,19 +39,9 @@ class TrafficSummary(TableSummary):
 
 
 def report_warnings(path: Path, summary: TableSummary, warn: Callable[[str], None]) -> None:
-    """Report a traffic file's warnings and ignored columns through `warn`.
-
-    An ignored column may hold the service or the date.
-    """
-    if summary.ignored_columns:
-        warn(f"{path}: {describe_ignored(summary.ignored_columns)}")
+    """Report a table's warnings through `warn`."""
     for warning in summary.warnings:
         warn(f"{path}: {warning}")
-
-
-def describe_ignored(headings: list[str]) -> str:
-    """Format a message that lists a traffic file's ignored columns."""
-    return f"ignored columns: {', '.join(map(quote, headings))}"
 
 
 def _duration(seconds: float) -> str:

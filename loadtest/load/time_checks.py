@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 import itertools
-import re
-from collections.abc import Iterator
 from datetime import date
 from typing import Final
 
-from deploy.inputs.tables.chunks import Columns, locate_texts
 from deploy.inputs.tables.csv_table import CsvTable, Row
-from deploy.inputs.tables.header import fold
-from deploy.inputs.values import clean, quote
+from deploy.inputs.values import quote
 
 _SAMPLE: Final = 2000  # more than the minutes of a day
 _HALF_DAY_S: Final = 43_200
 _LATEST_HOUR: Final = 30
 _COINCIDENCE: Final = 20
 """This many numbers of seconds do not all look like HHMM by chance."""
-_PART_OF_TIME: Final = re.compile(
-    r"(\w{1,4}[-/.年])?\d\d?[/月]\d\d?(?!\d).*|\w{1,4}([-.])\w{1,3}\2\d{1,4}|[ap]m|午[前後]", re.I
-)
 
 
 class BareNumbers:
@@ -119,38 +112,6 @@ class MidnightCheck:
                     "read as on the same day; if the file passes midnight, add calendar dates, or "
                     "write 24:30 for 0:30",
                 )
-
-
-class IgnoredDates:
-    """Warns of an ignored column with several dates, or AM and PM, beside times of day."""
-
-    def __init__(self, table: CsvTable) -> None:
-        self._table = table
-        self._first: dict[int, str] | None = None  # the first row's text in each such column
-
-    def add(self, row: Row) -> None:
-        """Warn if an unused column that looks like a date differs from its first row's value."""
-        headings = self._table.headings
-        if self._first is None:
-            self._first = {
-                at: text
-                for at, (heading, text) in enumerate(zip(headings, row.values, strict=False))
-                if at not in self._table.found.values()
-                and (fold(heading) in ("day", "日") or _PART_OF_TIME.fullmatch(clean(text)[:40]))
-            }
-        for at, text in list(self._first.items()):
-            if "".join(row.values[at : at + 1]) not in ("", text):
-                del self._first[at]
-                self._table.warn(
-                    row.line,
-                    f"the ignored column {quote(headings[at])} changes here, but all times are "
-                    "read as on one day of 24 hours; put dates such as 2017-05-29 under 'date'",
-                )
-
-    def find_changes(self, values: Columns) -> Iterator[int]:
-        """Yield the indexes of the later rows of which `add` may warn."""
-        for at, text in (self._first or {}).items():
-            yield from locate_texts(values[at], set(values[at]) - {"", text})
 
 
 def _is_whole_second(days: float) -> bool:

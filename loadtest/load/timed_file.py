@@ -10,7 +10,7 @@ from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
 from loadtest.load.rate_table import load_rate_table
 from loadtest.load.replay.compiler import Replay, compile_replay
 from loadtest.load.schedule import NEAR_PEAK, Profile
-from loadtest.load.summary import TrafficSummary, describe_ignored
+from loadtest.load.summary import TrafficSummary
 
 _REPLAY_TAIL_S: Final = 0.1  # the last row must be due before the load ends
 
@@ -47,8 +47,6 @@ class TimedFile:
             f"{replay.rows:,} rows of {path.name} at speed {speed:g}, "
             f"and {replay.setup:,} setup requests"
         )
-        if replay.ignored_columns:
-            about += f"; {describe_ignored(replay.ignored_columns)}"
         rate = (replay.rows + replay.setup) / duration_s
         profile = Profile("replay", about, rate, duration_s, replay.terminals)
         return cls(

@@ -18,12 +18,11 @@ from deploy.inputs.tables.csv_table import Column, CsvTable, Row
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.mapping import format_rule
 from deploy.inputs.tables.seconds import add_microseconds, split_seconds
-from deploy.inputs.tables.units import OWN_ZONE
 from deploy.inputs.tables.vocabulary import DATE_HEADINGS
 from deploy.inputs.values import InputError, quote
 from kessai_wire.values import JST
 from loadtest.evidence.replay_rows import TimeKind
-from loadtest.load.time_checks import BareNumbers, IgnoredDates, MidnightCheck
+from loadtest.load.time_checks import BareNumbers, MidnightCheck
 
 _ELAPSED_UNITS: Final = {
     **dict.fromkeys(["ms", "msec", "ミリ秒"], "ms"),
@@ -132,14 +131,11 @@ class TimeReader:
                 f"{', '.join(_TIME.aliases)}, but found {list_headings(table.headings)}; "
                 f"name it with {format_rule('column.time', 'HEADING')}"
             )
-        if table.ignored and not _needs_zone(table):
-            table.with_unit.add("time")
         self.resolution_s = 60.0
         self.length_s: float | None = None
         self._kind: TimeKind | None = None
         self._last: tuple[tuple[str, str], ParsedTime] | None = None
         self._bare, self._midnight = BareNumbers(), MidnightCheck()
-        self._ignored_dates = IgnoredDates(table)
         self._first_s, self._last_s = math.inf, -math.inf
         self._late_row: Row | None = None
 
@@ -163,8 +159,6 @@ class TimeReader:
             if found.is_bare:
                 self._bare.add(row, found.at_s)
             self._note(row.line, found.at_s, found)
-        if self._kind == "a time of day":
-            self._ignored_dates.add(row)
         return self._last[1].at_s
 
     def peek(self, row: Row) -> float | None:
@@ -360,10 +354,7 @@ class ChunkTimeReader(TimeReader):
             return [None] * len(chunk.lines)
         cells = list(zip(chunk["date"], chunk["time"], strict=True))
         distinct = {each: self._peek_cells(*each) for each in set(cells)}
-        times = [distinct[each] for each in cells]
-        for index in self._ignored_dates.find_changes(chunk.values):
-            times[index] = None
-        return times
+        return [distinct[each] for each in cells]
 
     def note_run(self, lines: Iterable[int], times: Iterable[PlainTime]) -> None:
         """Note consecutive results of `peek_chunk`, as if `read` had returned them."""
@@ -412,13 +403,6 @@ def _range_length_s(first: str, last: str) -> float:
             "clock; write hours from 0 to 47, such as 13:00-14:00 or 10:00-26:00"
         )
     return length_s
-
-
-def _needs_zone(table: CsvTable) -> bool:
-    """Whether the first row's time is a time of day that names no offset or zone."""
-    text = next((values.clean(row["time"] or row["date"]) for row in table.scan()), "")
-    has_zone = OWN_ZONE.search(text)
-    return bool(_CLOCK_MARK.search(text) or re.match(r"\d{6}", text)) and not has_zone
 
 
 def _check_dates_of_times(table: CsvTable) -> None:

@@ -1,11 +1,18 @@
-"""A daily file that a release judged correctly keeps its answer, also if that is "differs"."""
+"""A daily file that a release judged correctly keeps its answer with its drafted mapping.
+
+A file that differs may instead be refused until the user decides about its column.
+"""
 
 import tomllib
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from deploy.inputs.tables.mapping import read_mapping
+from deploy.inputs.tables.unruled_parts import UnruledPartsError
 from deploy.reconciliation.comparison import Period, open_reconciliation
+from loadtest.cli.validate.command import validate
 from node.ledger.commands import Type
 from tests.deploy.reconciliation.trading_day import HEADER, TradingDay, format_csv
 
@@ -27,6 +34,12 @@ def test_daily_file_keeps_its_answer(tmp_path, answer, name):
             row[rows[0].index("merchant")] = case["merchant"]
     path = tmp_path / "daily.csv"
     path.write_text(format_csv(rows[1:], ",".join(rows[0])), encoding="utf-8")
-    with open_reconciliation(path) as opened:
-        summary = opened.compare(day.export(), Period(), "", ["cards"])
-    assert summary.agrees == (answer == "agrees")
+    rules = str(tmp_path / "rules.toml")
+    decisions = [f"--map={rule}" for rule in case.get("rules", [])]
+    CliRunner().invoke(validate, [str(path), "--write-map", rules, *decisions])
+    try:
+        with open_reconciliation(path, read_mapping([rules])) as opened:
+            agrees = opened.compare(day.export(), Period(), "", ["cards"]).agrees
+    except UnruledPartsError:
+        agrees = False
+    assert agrees == (answer == "agrees")

@@ -23,6 +23,8 @@ def differences(old, new, path=""):
 def test_input_files_of_a_release_keep_their_results(release, tmp_path):
     released = json.loads((unpack(release, "inputs", tmp_path) / RESULTS).read_text())
     assert released
+    for result in released.values():
+        result.pop("doubts", None)  # a table with a doubtful column is now refused
     changed = list(differences(released, {name: read_input(tmp_path / name) for name in released}))
     assert not changed, "\n".join(changed)
 

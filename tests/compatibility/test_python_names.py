@@ -13,7 +13,6 @@ from deploy.topology import find
 from loadtest import evidence
 from loadtest.compat.modules import REPLACED
 from loadtest.load import mix_file
-from loadtest.load.replay import rows
 from tests.compatibility.releases import FIRST, unpack
 
 
@@ -50,7 +49,6 @@ def test_importing_a_removed_module_names_its_replacement(old, new):
 
 def test_csv_load_helpers_are_still_available_from_their_released_modules():
     assert mix_file.CSV_SUFFIXES == (".csv", ".tsv", ".txt")
-    assert rows.describe_ignored(["memo"]).startswith("ignored columns: ")
 
 
 def test_deprecated_method_named_counting_still_returns_the_in_sync_ledgers(tmp_path):

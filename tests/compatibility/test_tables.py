@@ -1,4 +1,4 @@
-"""A table that a release read correctly gives the same result with no option."""
+"""A table that a release read correctly gives the same result with its drafted mapping."""
 
 import csv
 import json
@@ -9,6 +9,7 @@ import openpyxl
 import pytest
 from click.testing import CliRunner
 
+from deploy.inputs.tables.mapping import read_mapping
 from deploy.reconciliation.comparison import open_reconciliation
 from deploy.reconciliation.model import Category
 from loadtest.cli.validate.command import validate
@@ -32,10 +33,13 @@ def write_table(folder, table):
 @pytest.mark.parametrize("name", TABLES)
 def test_table_keeps_its_result(tmp_path, name):
     path, expected = write_table(tmp_path, TABLES[name]), TABLES[name]["result"]
-    (result,) = json.loads(CliRunner().invoke(validate, [str(path), "--json"]).stdout)
+    rules = str(tmp_path / "rules.toml")
+    decisions = [f"--map={rule}" for rule in TABLES[name].get("rules", [])]
+    done = CliRunner().invoke(validate, [str(path), "--json", "--write-map", rules, *decisions])
+    (result,) = json.loads(done.stdout)
     assert result["valid"], result["message"]
     found = {"kind": result["kind"], **result["summary"]}
     assert {key: found[key] for key in expected} == expected
     if result["kind"] == "daily":
-        with open_reconciliation(path) as opened:
+        with open_reconciliation(path, read_mapping([rules])) as opened:
             assert list(opened.read_findings(Category.UNREAD_PART)) == []

@@ -98,9 +98,7 @@ def adapt_columns(columns: Sequence[Column], mapping: TableMapping) -> list[Colu
 class AppliedMapping:
     """The rules for a table whose header is known. The constructor raises `InputError`.
 
-    `units` has the units that rules give, and `settled` the positions of the columns that a
-    declaration without `watch`, or a `keep`, `minus` or `ignore.column` rule accounts for.
-    `subtracted` has that of a `minus` rule.
+    `units` has the units that rules give, and `subtracted` the position of a `minus` rule's column.
     """
 
     def __init__(
@@ -139,19 +137,14 @@ class AppliedMapping:
             at for each in mapping.ignored_columns for at in self._locate("ignore.column", each)
         }
         filtered = {each.position for each in self._filters}
-        self.watched = {at for each in mapping.watched for at in self._locate("watch", each)}
-        self.declared = DeclaredColumns(
-            mapping.declared, headings, found, self._locate_column, self.watched
-        )
+        self.declared = DeclaredColumns(mapping.declared, headings, found, self._locate_column)
         if both := self.ignored & self.declared.checked:
             raise InputError(
                 f"--map: {quote(headings[min(both)])} is both ignored and declared; "
                 "remove its ignore.column rule, or its expect and same rules"
             )
-        self.ruled = self.ignored | filtered | self.watched | self.declared.positions
+        self.ruled = self.ignored | filtered | self.declared.positions
         """The positions of the columns that a filter tests, or that a rule leaves unread."""
-        self.settled = self.ignored | {each.position for each in self._filters if each.keeps}
-        self.settled.update(self.subtracted.values(), self.declared.positions - self.watched)
         for name, at in found.items():
             if at in self.subtracted.values():
                 raise InputError(f"--map minus: {quote(headings[at])} is already read as {name}")

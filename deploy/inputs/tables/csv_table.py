@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from itertools import islice
@@ -17,7 +17,13 @@ from deploy.inputs.tables.applied_mapping import AppliedMapping, adapt_columns
 from deploy.inputs.tables.chunks import Chunk
 from deploy.inputs.tables.column_batch import Batcher, ColumnBatch, read_number
 from deploy.inputs.tables.declared_columns import Breach
-from deploy.inputs.tables.header import ZONED_RANK, HeaderFinder, fold, locate_heading
+from deploy.inputs.tables.header import (
+    ZONED_RANK,
+    HeaderFinder,
+    fold,
+    list_headings,
+    locate_heading,
+)
 from deploy.inputs.tables.header import Column as Column
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
 from deploy.inputs.tables.plain_rows import ChunkParser, PlainRows
@@ -35,7 +41,7 @@ from deploy.inputs.tables.row_kinds import COMMENT, RowKinds
 from deploy.inputs.tables.row_kinds import TOTAL as TOTAL
 from deploy.inputs.tables.row_kinds import TRAILER as TRAILER
 from deploy.inputs.tables.sources import is_table as is_table
-from deploy.inputs.tables.sources import open_table, sample_pattern
+from deploy.inputs.tables.sources import open_table, sample_pattern, split_sheet
 from deploy.inputs.tables.split_numbers import SplitNumbers
 from deploy.inputs.tables.summary import (
     IGNORED_BY_RULE,
@@ -45,7 +51,7 @@ from deploy.inputs.tables.summary import (
     describe_loss,
 )
 from deploy.inputs.tables.units import StatedUnits
-from deploy.inputs.tables.unread_columns import Doubt, UnreadColumns
+from deploy.inputs.tables.unruled_parts import FilledColumns, UnruledPartsError, advise_on_draft
 from deploy.inputs.values import InputError, parse_signed_amount, quote
 
 _T = TypeVar("_T")
@@ -60,8 +66,8 @@ class CsvTable:
     unit that the file or a rule gives them. `unread` has the sheets that are not read. The
     constructor and iteration raise `InputError`.
 
-    Iteration ends with an error if an unread column contradicts a row. A table that is
-    `for_comparison` lists that column in its summary instead, and also looks for second amounts.
+    Iteration ends with `UnruledPartsError` if a column with data is neither read nor has a rule.
+    `kind` is the table's `--kind` in the command that this error advises.
     A row that breaks a declaration is passed to `on_breach`, which by default refuses the table.
     """
 
@@ -71,22 +77,24 @@ class CsvTable:
         columns: Sequence[Column],
         mapping: TableMapping = NO_MAPPING,
         *,
-        for_comparison: bool = False,
+        kind: str = "",
     ) -> None:
         self.path, self.mapping = path, mapping
-        self._for_comparison = for_comparison
+        self._kind = kind
         self.on_filtered: Callable[[Row], None] = lambda row: None
         """Called with each row that a filter leaves out, as the file's totals may include it."""
         self.on_note: Callable[[Row], None] = lambda row: None
         """Called with each comment, title of a later sheet, and line that a rule ignores."""
         self.on_breach: Callable[[Breach], None] = _refuse_breach
         self.is_described_total: Callable[[Row], bool] = lambda row: False
-        self._is_strict = False
         with _reading(path):
-            self._known = columns = adapt_columns(columns, mapping)
-            self._finder = finder = HeaderFinder(columns, mapping)
+            columns = adapt_columns(columns, mapping)
+            finder = HeaderFinder(columns, mapping)
             self._header, self.unread = open_table(path, finder, mapping)
             self._source, self.headings = self._header.source, self._header.record.cells
+            if not self._source.separator:  # a rule may name a column right of the headings
+                width = max(len(each.cells) for each in self._source.head())
+                self.headings = [*self.headings, *[""] * (width - len(self.headings))]
             self._most = max(at + 1 for at, heading in enumerate(self.headings) if heading)
             self.separator = self._source.separator
             self.found = self._column_positions()
@@ -103,10 +111,7 @@ class CsvTable:
             self._notes = self._read_titles(finder.key_positions(self._header))
             self._stated.read_first_row(self._find_first_cells())
             self._stated.read_zones(self.scan_column)
-        self.with_unit = {name for name, unit in self.units.items() if unit}
-        """The columns whose unit or zone is stated. A reader adds one whose cells state it."""
         self._batcher = Batcher(len(self.headings), ())
-        self.doubts: list[Doubt] = []
         self._least = max((self.found[e.name] + 1 for e in self._columns if e.required), default=0)
         self._rows = 0
         self._skipped: defaultdict[str, Lines] = defaultdict(Lines)
@@ -114,10 +119,10 @@ class CsvTable:
         self._hiding: set[str] = set()
 
     @property
-    def ignored(self) -> list[str]:
-        """The file's headings that are not used for any known column, and that no rule names."""
-        used = {*self.found.values(), *self._rules.settled, *self._rules.ruled}
-        return [self._label(at) for at, each in enumerate(self.headings) if each and at not in used]
+    def unruled(self) -> list[int]:
+        """The positions of the columns that are not read, and that no rule names."""
+        used = {*self.found.values(), *self._rules.subtracted.values(), *self._rules.ruled}
+        return [at for at in range(len(self.headings)) if at not in used]
 
     @property
     def declared(self) -> list[str]:
@@ -138,8 +143,8 @@ class CsvTable:
         self._rows = 0
         self._skipped.clear()
         self._warnings.clear()
-        unread = self._watch_unread_columns()
-        checks: list[Callable[[ColumnBatch], None]] = [unread.add] if unread.tallies else []
+        unruled = FilledColumns(self.unruled, self.headings)
+        checks: list[Callable[[ColumnBatch], None]] = [unruled.add] if self.unruled else []
         if self.mapping.declared:
             checks.append(self._rules.declared.start_check(self.on_breach))
         self._batcher = Batcher(len(self.headings), checks)
@@ -183,7 +188,7 @@ class CsvTable:
                 yield row
             self._rules.check_use(self._header.record.line, self._rows, self._skipped.keys())
             self._batcher.flush()
-            self._check_unread_columns(unread)
+            self._require_rules(unruled.filled)
 
     def _accept(self, chunk: Chunk) -> None:
         """Count plain rows as read."""
@@ -248,7 +253,7 @@ class CsvTable:
         ]
 
     def ignore(self, column: str) -> None:
-        """Stop reading a column, and list its heading among the ignored headings."""
+        """Stop reading a column, and require a rule for it instead."""
         del self.found[column], self.units[column]
         self._columns = [each for each in self._columns if each.name != column]
 
@@ -263,46 +268,33 @@ class CsvTable:
     def summary(self) -> TableSummary:
         """Summarise the rows that the latest iteration over the table read and skipped."""
         ruled = self._rules.ruled - {*self.found.values()}
-        contradictions = [
-            UnreadPart(f"column {quote(each.heading)}", each.text, may_hold_rows=True)
-            for each in self.doubts
-            if each.is_contradiction
-        ]
-        unread = [*self.unread, *contradictions]
-        doubts = ". ".join(str(each) for each in self.doubts if not each.is_contradiction)
         read = {**self.found, **self._rules.subtracted}
         return TableSummary(
             format=self._source.description,
             columns={name: self._label(at) for name, at in read.items()},
-            ignored_columns=self.ignored,
+            ignored_columns=[self._label(at) for at in self.unruled if self.headings[at]],
             rows=self._rows,
             skipped=dict(self._skipped),
             warnings=[
                 *(f"{lines}: {warning}" for warning, lines in self._warnings.items()),
-                *(str(each) for each in unread if each.reason != UnreadPart.IGNORED),
-                *([f"columns that are not read may matter: {doubts}"] if doubts else []),
+                *(str(each) for each in self.unread if each.reason != UnreadPart.IGNORED),
                 *self._rules.describe_unmatched(),
             ],
-            unread=unread,
-            doubts={each.heading: each.text for each in self.doubts},
+            unread=self.unread,
             ruled_columns=[self._label(at) for at in sorted(ruled)],
         )
 
-    def require_rules(self) -> None:
-        """Raise `InputError` unless every column and sheet is read, or named by a rule.
-
-        From now on, a result that is only watched must also be the same in all sales.
-        """
-        self._is_strict = True
-        parts = [f"column {quote(each)}" for each in self.ignored]
-        parts += [f"column '#{at + 1}'" for at in self._unnamed if self._header.sample(at)]
-        parts += [each.place for each in self.unread if each.reason != UnreadPart.IGNORED]
+    def _require_rules(self, filled: Collection[int]) -> None:
+        """Raise `UnruledPartsError` for the `filled` columns, and for sheets that may have rows."""
+        parts = []
+        if labels := [self._label(at) for at in sorted(filled)]:
+            parts.append(f"the column{'s' if len(labels) > 1 else ''} {list_headings(labels)}")
+        # Reconciliation lists such a sheet as a finding.
+        if self._kind != "daily" and not (self.mapping.sheets or split_sheet(self.path)[1]):
+            parts += [each.place for each in self.unread if each.may_hold_rows]
         if parts:
-            raise InputError(
-                f"{self.path}: --strict needs a rule for {', '.join(parts)}; "
-                "`kessai validate FILE --write-map RULES.toml` drafts the rules, and keeps any "
-                "that you pass with --map"
-            )
+            advice = advise_on_draft(self.path, self._kind, self.mapping)
+            raise UnruledPartsError(" and ".join(parts), set(self.found), advice)
 
     def _label(self, at: int) -> str:
         """Return a heading, numbered as in `金額#2` if a column that is read has it too."""
@@ -318,36 +310,6 @@ class CsvTable:
             if len(group) > 1
             for number, at in enumerate(group, 1)
         }
-
-    def _watch_unread_columns(self) -> UnreadColumns:
-        used = {*self.found.values(), *self._rules.settled}
-        unread = [at for at, each in enumerate(self.headings) if each and at not in used]
-        amounts = unread if self._for_comparison else []
-        rivals = {at for at in amounts if self._finder.is_heading_of("amount", self.headings[at])}
-        only_watched = self._rules.watched - self._rules.declared.checked
-        if "amount" in self.mapping.columns:  # the user has chosen between the candidates
-            amounts = [at for at in amounts if at in only_watched or at not in rivals]
-        return UnreadColumns(
-            headings=[self._label(at) for at in range(len(self.headings))],
-            unread=unread,
-            known=[each.name for each in self._known],
-            matches={name: self._header.matches[name] for name in self.found},
-            with_unit=self.with_unit,
-            second_amounts=amounts,
-            binding_amounts=rivals | only_watched,
-            declared=self._rules.declared,
-            is_strict=self._is_strict,
-            scan=None
-            if self._for_comparison
-            else lambda: ((e.values, e["amount"]) for e in self.scan()),
-        )
-
-    def _check_unread_columns(self, unread_columns: UnreadColumns) -> None:
-        """After the last row, raise `InputError` with all doubts if a row would be misread."""
-        self.doubts = unread_columns.list_doubts()
-        if not self._for_comparison and any(each.is_contradiction for each in self.doubts):
-            doubts = ". ".join(map(str, self.doubts))
-            raise InputError(f"a column that is not read contradicts the rows: {doubts}")
 
     def _advise_on_line(self, record: Record) -> str:
         loss = describe_loss([read_number(self._row(record, ())["amount"])])
@@ -446,7 +408,7 @@ class CsvTable:
                 header_line=header_line,
                 width=len(self.headings),
                 positions=positions,
-                unnamed=[*self._unnamed, *range(self._most, len(self.headings))],
+                unnamed=range(self._most, len(self.headings)),
                 kinds=kinds,
                 rules=self._rules,
             )
@@ -510,34 +472,25 @@ class CsvTable:
         if not DITTO_MARKS.isdisjoint(cells):
             for name, text in self._row(record, ()).cells.items():
                 if text in DITTO_MARKS:
-                    self.warn(line, f"{name}: a ditto mark is read as text; write the value")
+                    raise InputError(f"line {line}: {name}: is a ditto mark; write the value")
         if not self.separator:
             self._check_worksheet_cells(record)
         elif (any(cells[self._most :]) and not self._rules.skips_first_cell(cells)) or (
             len(cells) < self._least and not self._rules.leaves_out_short_row(cells)
         ):
-            hint = f"put quotes around a value that contains {self.separator!r}"
+            hint = f"put quotes around a value that contains {self.separator!r}, or add a heading"
             if len(cells) <= self._most:
                 hint = f"if it is not data, {self._advise_on_line(record)} or with a skip rule"
             raise InputError(f"line {line}: expected {self._most} cells, not {len(cells)}; {hint}")
-        for at in self._unnamed:
-            if at < len(cells) and cells[at]:
-                self.warn(line, f"column {at + 1} has no heading, and is ignored")
-
-    @cached_property
-    def _unnamed(self) -> list[int]:
-        """The positions of the columns without a heading, up to the last that has one."""
-        used = {*self.found.values(), *self._rules.ruled}
-        return [at for at in range(self._most) if not self.headings[at] and at not in used]
 
     def _check_worksheet_cells(self, record: Record) -> None:
-        """Raise `InputError` if a worksheet's row has an error value or a merged number.
-
-        Warns of cells to the right of the headings.
-        """
+        """Raise `InputError` for a worksheet's error value, merged number or stray cell."""
         cells = record.cells
-        if len(cells) > self._most:
-            self.warn(record.line, "a cell without a heading is ignored")
+        if any(cells[len(self.headings) :]):
+            raise InputError(
+                f"line {record.line}{record.origin}: has a value to the right of the table; "
+                "give its column a heading, or delete it"
+            )
         if _SPECIAL_CELLS.isdisjoint(map(type, cells)):
             return
         for column, at in self._positions():

@@ -1,8 +1,4 @@
-"""Checks each row against the `expect` and `same` rules of a mapping.
-
-Unless it is also watched, a declared column is judged by its rules alone. Its heading and cells
-then mean nothing, so no list of words can refuse a good file or pass a bad one.
-"""
+"""Checks each row against the `expect` and `same` rules of a mapping."""
 
 from __future__ import annotations
 
@@ -54,7 +50,6 @@ class DeclaredColumns:
         headings: Sequence[str],
         found: Mapping[str, int],
         locate: Callable[[str, str], int],
-        watched: Collection[int],
     ) -> None:
         self._headings = headings
         self._found = found
@@ -86,7 +81,7 @@ class DeclaredColumns:
         for position, by_kind in self._rules.items():
             # Such a column would count as declared, although nothing checks it in any row.
             has_check = any(rules.values or rules.equals for rules in by_kind.values())
-            if not has_check and position not in watched:
+            if not has_check:
                 raise InputError(
                     f"--map when: {self._name(position)} has no expect or same rule to make an "
                     "exception to; add one, or use ignore.column without when"
@@ -108,10 +103,6 @@ class DeclaredColumns:
                 report(Breach(batch.lines[index], "; ".join(texts[index]), cells))
 
         return check
-
-    def expects(self, position: int, value: str, kind: RowKind) -> bool:
-        """Whether an `expect` rule lists a value for a kind of row."""
-        return position in self.checked and normalise(value) in self._select(position, kind).values
 
     def _select(self, position: int, kind: RowKind) -> _Rules:
         """Return a column's rules for a kind of row. A `when` rule replaces the general ones."""

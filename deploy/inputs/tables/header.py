@@ -139,11 +139,6 @@ class HeaderFinder:
         keys = (each.name for each in self._columns if each.required or each.expected)
         return [header.matches[name][0].position for name in keys if name in header.matches]
 
-    def is_heading_of(self, name: str, heading: str) -> bool:
-        """Whether a heading would name a column if there were no rules."""
-        readings = self._readings(fold(heading[:_MAX_HEADING_CHARS]))
-        return any(column.name == name for column, _, _ in readings)
-
     def has_partial_table(self, source: Source) -> bool:
         """Whether a source has a transaction's id, or rows below headings for ids and numbers."""
         patterns = {each.id_pattern for each in self._columns} - {""}
@@ -234,19 +229,18 @@ class HeaderFinder:
                     self._readings_by_cell[heading] = tuple(self._readings(fold(heading)))
                 for column, rank, unit in self._readings_by_cell[heading]:
                     matches.setdefault(column.name, []).append(Match(rank, position, unit))
-        if self._mapping.columns or self._mapping.ignored_columns or self._mapping.watched:
+        if self._mapping.columns or self._mapping.ignored_columns:
             matches = self._apply_rules(headings, matches)
         return {name: sorted(each, key=lambda m: m.rank) for name, each in matches.items()}
 
     def _apply_rules(
         self, headings: list[str], matches: dict[str, list[Match]]
     ) -> dict[str, list[Match]]:
-        """Return the matches as the `column`, `watch` and `ignore.column` rules correct them."""
+        """Return the matches as the `column` and `ignore.column` rules correct them."""
         named = {name: locate_heading(e, headings) for name, e in self._mapping.columns.items()}
         if not matches and not any(named.values()):  # a row of data has nothing to correct
             return {}
-        unread = (*self._mapping.ignored_columns, *self._mapping.watched)
-        ignored = [locate_heading(each, headings) for each in unread]
+        ignored = [locate_heading(each, headings) for each in self._mapping.ignored_columns]
         taken = {at for positions in (*named.values(), *ignored) for at in positions}
         kept = {name: [m for m in e if m.position not in taken] for name, e in matches.items()}
         for name, positions in named.items():

@@ -34,7 +34,6 @@ RULES: Final = {
     "same": "same.amount=HEADING",
     "when": "when.refund.expect.HEADING=DR",
     "compare": "compare=terminal",
-    "watch": "watch=HEADING",
     "ignore": "ignore.column=HEADING",
     "omits": "omits=authorisations",
     "total": "total.LABEL=count,amount",
@@ -52,7 +51,7 @@ ROW_KINDS: Final = (
     *("declined", "other"),
 )
 """The kinds of row to which `when` can limit a rule."""
-_WITHOUT_SUBJECT: Final = ("sheet", "omits", "dates", "decimal", "watch", "compare")
+_WITHOUT_SUBJECT: Final = ("sheet", "omits", "dates", "decimal", "compare")
 
 
 class Declaration(NamedTuple):
@@ -103,14 +102,14 @@ class TableMapping:
     declared: dict[Declaration, list[str]] = field(default_factory=dict)
     """The values of each `expect` rule, and the headings of each other declaration."""
     compared: list[str] = field(default_factory=list)
-    watched: list[str] = field(default_factory=list)
-    """The headings of the columns that are left unread, but still checked for contradictions."""
     omits: list[str] = field(default_factory=list)
     """The kinds of message for which an acquirer's daily file has no rows."""
     totals: dict[str, str] = field(default_factory=dict)
     """What each number in a daily file's total means, joined by commas, by the total's label."""
     spellings: dict[tuple[str, str], str] = field(default_factory=dict, compare=False)
     """The text of each `value` rule as it was typed, by its two keys in `values`."""
+    arguments: list[str] = field(default_factory=list, compare=False)
+    """The values of `--map` that give these rules."""
 
     def __bool__(self) -> bool:
         """Whether there is any rule."""
@@ -153,7 +152,6 @@ class TableMapping:
             **{str(key): values for key, values in self.declared.items()},
             "compare": self.compared,
             "sheet": self.sheets,
-            "watch": self.watched,
             "ignore.column": self.ignored_columns,
             "ignore.sheet": self.ignored_sheets,
             "ignore.line": sorted(self.ignored_lines),
@@ -175,8 +173,11 @@ def read_mapping(arguments: Iterable[str], base: Path = Path()) -> TableMapping:
         if equals and not os.path.isfile(base / argument):
             with files.naming(quote(argument)):
                 _add_rule(mapping, key, value)
+            mapping.arguments.append(argument)
         elif argument.lower().endswith(".toml") or os.path.exists(base / argument):
-            _add_file(mapping, base / Path(os.path.expanduser(argument)))
+            path = base / Path(os.path.expanduser(argument))
+            _add_file(mapping, path)
+            mapping.arguments.append(str(path))
         else:
             raise InputError(
                 f"{quote(argument)} is neither a file nor a rule such as {RULES['column']}"
@@ -224,10 +225,9 @@ def _split_rule(rule: str) -> tuple[str, str, str]:
 def _add_file(mapping: TableMapping, path: Path) -> None:
     table = files.read_toml(path)
     with files.naming(path):
-        rules = list(_flatten(table, ()))
-        if not rules:
+        if not table:
             raise InputError("has no rules")
-        for key, value in rules:
+        for key, value in _flatten(table, ()):
             with files.naming(quote(key)):
                 _add_rule(mapping, key, value)
 
@@ -239,10 +239,10 @@ def _flatten(raw: object, path: tuple[str, ...]) -> Iterator[tuple[str, str]]:
             yield from _flatten(each, (*path, name))
         return
     items = raw if isinstance(raw, list) else [raw]
-    if (not items and path[0] not in ("ignore", "watch")) or raw == {}:
+    if (not items and path[0] != "ignore") or raw == {}:
         raise InputError(f"{quote(key)}: is empty; remove it, or give it a value")
     if len(items) > _MAX_EXPECTED and "expect" in path:
-        raise InputError(f"{quote(key)}: has more than {_MAX_EXPECTED:,} values; use watch instead")
+        raise InputError(f"{quote(key)}: has more than {_MAX_EXPECTED:,} values; ignore the column")
     for item in items:
         is_factor = path[0] == "unit" and isinstance(item, float)
         if isinstance(item, DottedThousands) or not (isinstance(item, str | int) or is_factor):
@@ -254,6 +254,11 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
     """Add one rule. Raises `InputError` if it is malformed or contradicts an earlier one."""
     first, _, subject = key.strip().partition(".")
     kind, subject, value = normalise(first), subject.strip(), value.strip()
+    if kind == "watch":
+        raise InputError(
+            "is no longer a rule, because it let wrong rows pass; delete it, and then draft the "
+            "rules for its columns with validate --write-map"
+        )
     if kind not in RULES:
         raise InputError(
             f"unknown key {quote(first)}{did_you_mean(first, RULES)}; a rule starts with "
@@ -291,8 +296,6 @@ def _add_rule(mapping: TableMapping, key: str, value: str) -> None:
             mapping.date_order = _choose_once(mapping.date_order, value, _DATE_ORDERS)
         case "decimal":
             mapping.decimal_mark = _choose_once(mapping.decimal_mark, value, _DECIMAL_MARKS)
-        case "watch":
-            mapping.watched.append(value)
         case "sheet":
             _append_once(mapping.sheets, value)
         case "omits":

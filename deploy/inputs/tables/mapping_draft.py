@@ -2,158 +2,192 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
+import textwrap
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import tomlkit
 
 from coordinator.runtime.installation import doc_path
+from deploy.inputs.tables.applied_mapping import adapt_columns
 from deploy.inputs.tables.column_batch import Batcher
 from deploy.inputs.tables.csv_table import CsvTable
 from deploy.inputs.tables.header import Column, Header, HeaderError, HeaderFinder, locate_heading
 from deploy.inputs.tables.mapping import COMPARABLE, TableMapping, normalise
-from deploy.inputs.tables.proposals import Proposer
+from deploy.inputs.tables.proposals import Proposer, Rules
 from deploy.inputs.tables.sources import list_sources, split_sheet
 from deploy.inputs.tables.workbook import Sheet
-from deploy.inputs.values import quote
+from deploy.inputs.values import InputError, quote
 
 _EXAMPLES: Final = 3
+_UNDECIDED: Final = """
+# These columns may change the result, so the table is refused until each has a rule.
+# Read it with a column rule above, and say what its codes mean: value.type.2 = "refund"
+# Or keep only some rows: keep.HEADING = ["TEXT"]
+# Or, if it changes nothing, remove the # before its name."""
+
+
+class Draft(NamedTuple):
+    """A mapping file's text. `ignored` has some values of each column that it newly ignores."""
+
+    text: str
+    ignored: dict[str, str]
 
 
 def draft_mapping(
-    path: Path,
-    columns: Sequence[Column],
-    mapping: TableMapping,
-    read: Mapping[str, str] | None,
-    doubts: Mapping[str, str],
-    clean_day: CsvTable | None = None,
-) -> str:
-    """Return TOML with the rules of `mapping`, and one for each other column and sheet.
+    path: Path, columns: Sequence[Column], mapping: TableMapping, read: Collection[str] | None
+) -> Draft:
+    """Return the rules of `mapping`, and one for each other column and sheet.
 
-    `read` has the heading of each column that was read, or is None if the table was refused. Unread
-    columns are watched, so that the draft turns off no check. A new rule is commented out for a
-    sheet, for a column in `doubts`, and for any column of a refused table. Given the table as a
-    `clean_day`, all unread columns are watched, and also declared if their values allow a rule.
-    Raises `InputError` or `OSError`.
+    `read` has the columns that the table's reader uses, or is None if it stopped before it knew.
+    A rule is commented out if only the user can decide. Raises `InputError` or `OSError`.
     """
+    header, sheets = _find_header(path, columns, mapping)
+    found = {name: each[0].position for name, each in header.matches.items()}
+    found = {name: at for name, at in found.items() if read is None or name in read}
+    labels = _label_columns(header.record.cells)
+    rules = copy.deepcopy(mapping)
+    ruled = _locate(header, *mapping.keep, *mapping.skip, *mapping.ignored_columns)
+    unruled = labels.keys() - found.values() - ruled
+    undecided = {labels[at]: _examples(header, at) for at in sorted(unruled)}
+    ignored: dict[str, str] = {}
+    has_time = {"time", "date"} & found.keys() or not any(each.expected for each in columns)
+    if has_time:
+        with suppress(InputError):  # without its rows, no column can be given a rule
+            ignored, undecided = _propose_rules(path, columns, rules, found)
+    lines = [f"# A mapping for {quote(path.name)}. See {doc_path('input.md')}#rules.", ""]
+    lines.append("# The heading from which each column is read. A known one needs no rule.")
+    for column in columns:
+        if (at := found.get(column.name)) is not None:
+            heading = rules.columns.get(column.name, labels[at])
+            rule = f"column.{column.name} = {_text(heading)}  # {_examples(header, at)}"
+            is_certain = column.name in rules.columns or _is_only_match(header, column.name)
+            lines.append(rule if is_certain else f"# {rule}")
+        elif column.name in rules.columns:
+            lines.append(f"column.{column.name} = {_text(rules.columns[column.name])}")
+        else:
+            note = "  # required" if column.required or column.expected else ""
+            lines.append(f'# column.{column.name} = "HEADING"{note}')
+    if "rrn" in found and not rules.compared:
+        rules.compared = [name for name in COMPARABLE if name in found]
+    lines += _format_other_rules(rules)
+    if mapping.ignored_sheets or sheets:
+        lines += ["", "# Sheets that are not read.", "ignore.sheet = ["]
+        lines += [f"    {_text(name)}," for name in mapping.ignored_sheets]
+        lines += [f"    # {_text(e)},  # check that it has no rows of the table" for e in sheets]
+        lines.append("]")
+    lines += ["", "# Columns that are not read, and whose values are not checked."]
+    lines += ["ignore.column = [", *(f"    {_text(each)}," for each in mapping.ignored_columns)]
+    lines += [f"    {_text(label)},  # {values}" for label, values in ignored.items()]
+    if undecided:
+        lines.append(textwrap.indent(_UNDECIDED, "    "))
+        lines += [f"    # {_text(label)},  # {values}" for label, values in undecided.items()]
+    return Draft("\n".join([*lines, "]", ""]), ignored)
+
+
+def _is_only_match(header: Header, name: str) -> bool:
+    """Whether one usual heading names a column. A rule for another would end a reader's checks."""
+    return [each.rank for each in header.matches[name]].count(0) == 1
+
+
+def _find_header(
+    path: Path, columns: Sequence[Column], mapping: TableMapping
+) -> tuple[Header, list[str]]:
+    """Return the header or the row most like one, and the other sheets that no rule names."""
     sources = list_sources(path)
     sheets = [each for each in sources if isinstance(each, Sheet) and each.sample]
     chosen = {normalise(each) for each in (*mapping.sheets, split_sheet(path)[1])}
     ignored = set(map(normalise, mapping.ignored_sheets))
     sheets = [each for each in sheets if normalise(each.name) not in ignored]
     candidates = [each for each in sheets if normalise(each.name) in chosen] or sheets or sources
-    finder = HeaderFinder(columns, mapping)
     try:
-        header = finder.find(candidates)[0]
+        header = HeaderFinder(adapt_columns(columns, mapping), mapping).find(candidates)[0]
     except HeaderError as problem:
         if problem.closest is None:
             raise
         header = problem.closest
-    labels = _label_columns(header.record.cells)
-    found = {name: each[0].position for name, each in header.matches.items()}
-    if read is not None:
-        found = {name: at for name, at in found.items() if name in read}
-    lines = [f"# A mapping for {quote(path.name)}. See {doc_path('input.md')}#rules.", ""]
-    # A rule would choose between rival headings, and so turn off their comparison.
-    times = [e for name in ("date", "time") for e in header.matches.get(name, ()) if e.rank]
-    guessed = {each.position for each in times} | {found.get("amount") if clean_day else None}
-    guessed -= _locate(header, *mapping.columns.values())
-    lines.append("# The heading from which each column is read. A known one needs no rule.")
-    for column in columns:
-        if (at := found.get(column.name)) is not None:
-            rule = f"column.{column.name} = {_text(labels[at])}  # {_examples(header, at)}"
-            lines.append(f"# {rule}" if at in guessed else rule)
-        else:
-            note = "  # required" if column.required or column.expected else ""
-            lines.append(f'# column.{column.name} = "HEADING"{note}')
+    others = (e for e in sheets if e is not header.source and normalise(e.name) not in chosen)
+    return header, [each.name for each in others]
 
-    declared = [key.subject for key in mapping.declared if key.rule == "expect"]
-    declared += [e.subject for e in mapping.declared if e.rule == "same" and e.subject not in found]
-    declared += [e for key, each in mapping.declared.items() if key.rule != "expect" for e in each]
-    ruled = (*mapping.keep, *mapping.minus.values(), *mapping.ignored_columns)
-    watched = _locate(header, *mapping.watched)
-    # A `skip` rule says nothing of the rows that it keeps, so its column still needs a rule.
-    used = {*found.values(), *_locate(header, *ruled, *declared)} - watched
-    notes = {
-        at: doubts.get(e) or _examples(header, at) for at, e in labels.items() if at not in used
-    }
-    if clean_day is None:
-        lines += _format_other_rules(mapping)
-        watched |= {at for at in notes if read is not None and labels[at] not in doubts} - guessed
-    else:
-        lines += _declare(clean_day, finder, labels, notes.keys() - watched)
-        watched.update(notes)
-    unread = [(labels[at], at in watched, note) for at, note in notes.items()]
-    lines += _format_list("watch", "Columns that are checked for contradictions", unread)
-    others = [e for e in sheets if e is not header.source and normalise(e.name) not in chosen]
-    unread = [(each, True, "as given") for each in mapping.ignored_sheets]
-    unread += [(each.name, False, "check that it has no rows of the table") for each in others]
-    lines += _format_list("ignore.sheet", "Sheets that are not read", unread)
-    return "\n".join(lines) + "\n"
+
+def _propose_rules(
+    path: Path, columns: Sequence[Column], rules: TableMapping, found: dict[str, int]
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Add the proposed rules to `rules`, and the columns that they read to `found`.
+
+    Returns some values of the columns to ignore, and of the undecided ones. Raises `InputError`.
+    """
+    table, proposer = _profile(path, columns, rules, found)
+    labels, count = _label_columns(table.headings), len(found)
+    for at in table.unruled:
+        if (name := proposer.find_column(at)) and name not in found:
+            rules.columns[name], found[name] = labels[at], at
+    if len(found) > count:  # the rows may now be of other kinds
+        table, proposer = _profile(path, columns, rules, found)
+    ignored, undecided = {}, {}
+    for at in table.unruled:
+        if proposer.is_empty(at):
+            continue
+        if (proposal := proposer.propose(at)) is None:
+            undecided[labels[at]] = proposer.describe(at)
+        elif not proposal:
+            ignored[labels[at]] = proposer.describe(at)
+        else:
+            _declare(rules, proposal)
+    # A `skip` rule says nothing of the rows that it keeps, so a new value should be an error too.
+    for heading in rules.skip:
+        for at in set(locate_heading(heading, table.headings)).difference(found.values()):
+            if labels[at] not in table.declared and heading not in rules.ignored_columns:
+                _declare(rules, proposer.propose(at) or {})
+    return ignored, undecided
+
+
+def _declare(rules: TableMapping, proposal: Rules) -> None:
+    for key, values in proposal.items():
+        rules.declared.setdefault(key, []).extend(values)
+
+
+def _profile(
+    path: Path, columns: Sequence[Column], rules: TableMapping, read: Collection[str]
+) -> tuple[CsvTable, Proposer]:
+    """Open a table for the columns that are `read`, and collect the values of all its rows."""
+    table = CsvTable(path, columns, rules)
+    for name in table.found.keys() - read:
+        table.ignore(name)
+    proposer = Proposer(_label_columns(table.headings), table.found, [e.name for e in columns])
+    batcher = Batcher(len(table.headings), [proposer.add])
+    positions, total_labels = set(table.found.values()), set(map(normalise, rules.totals))
+    for row in table.scan():
+        # The table's reader may take such a row for a total.
+        is_labelled = normalise(next(filter(None, row.values), "")) in total_labels
+        if not is_labelled and positions.isdisjoint(row.labels):
+            batcher.add(row.line, row.values, row.cells)
+    batcher.flush()
+    return table, proposer
 
 
 def _format_other_rules(mapping: TableMapping) -> Iterator[str]:
-    """Yield the lines of the given rules, except those that the draft has for every part."""
-    rest = replace(mapping, columns={}, watched=[], ignored_sheets=[])
-    if rest:
+    """Yield the lines of the rules, except those that the draft has for every part."""
+    others = replace(mapping, columns={}, ignored_columns=[], ignored_sheets=[], declared={})
+    if others:
         yield ""
-    for key, values in rest.group_rules().items():
-        dots = {"value": 2, "when": 3}.get(key.partition(".")[0], 1)
-        yield _format_rule(key.split(".", dots), values)
-
-
-def _declare(
-    table: CsvTable, finder: HeaderFinder, labels: Mapping[int, str], unread: set[int]
-) -> list[str]:
-    """Return the lines of the given and the proposed rules."""
-    mapping = table.mapping
-    proposer = Proposer(labels, {at: name for name, at in table.found.items()})
-    batcher = Batcher(len(table.headings), [proposer.add])
-    for row in table:
-        batcher.add(row.line, row.values, row.cells)
-    batcher.flush()
-    # Only the user may allow what stops a run without a mapping.
-    unread = unread - {doubt.position for doubt in table.doubts if doubt.is_contradiction}
-    # `watch` alone would make a second amount binding, although it differs on this clean day.
-    differing = {doubt.position for doubt in table.doubts if doubt.is_about_amount}
-    if "amount" in mapping.columns:  # the user has chosen, so its rivals were not compared
-        differing |= {at for at in unread if finder.is_heading_of("amount", table.headings[at])}
-    # TOML allows a key only once, so the new rules are merged with the given ones.
-    declared = {key: list(values) for key, values in mapping.declared.items()}
-    for rules in proposer.propose(sorted(unread), differing):
-        for key, values in rules.items():
-            declared.setdefault(key, []).extend(values)
-    others = replace(mapping, declared={}, compared=[])
-    lines = [*_format_other_rules(others), "\n# The columns that must also match the ledger."]
-    compared = mapping.compared or [name for name in COMPARABLE if name in table.found]
-    lines.append(_format_rule(["compare"], compared))
-    if declared:
-        lines.append("\n# What the other columns hold in this file. Any other value stops the job.")
-        lines.append("# Remove a value that marks a problem, and add those of other clean days.")
-    lines += [_format_rule(key.parts, values) for key, values in declared.items()]
-    return lines
+    for key, values in others.group_rules().items():
+        yield _format_rule(key.split(".", 2 if key.startswith("value.") else 1), values)
+    if mapping.declared:
+        yield "\n# What the other columns hold in this file. A row with another value is an error."
+    for declaration, values in mapping.declared.items():
+        yield _format_rule(declaration.parts, list(dict.fromkeys(values)))
 
 
 def _format_rule(key: Sequence[str], values: Sequence[str]) -> str:
     texts = ", ".join(map(_text, values))
     return f"{tomlkit.key(key).as_string()} = {f'[{texts}]' if len(values) > 1 else texts}"
-
-
-def _format_list(key: str, title: str, entries: Sequence[tuple[str, bool, str]]) -> Iterator[str]:
-    """Yield a list's lines, given each name, whether it is in force, and a comment."""
-    if entries:
-        is_complete = all(is_active for _, is_active, _ in entries)
-        yield f"\n# {title}." + (
-            "" if is_complete else " Check a line before you remove its leading #."
-        )
-        yield f"{key} = ["
-        for name, is_active, comment in entries:
-            yield f"    {'' if is_active else '# '}{_text(name)},  # {comment}"
-        yield "]"
 
 
 def _label_columns(headings: Sequence[str]) -> dict[int, str]:

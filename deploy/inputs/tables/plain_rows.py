@@ -43,7 +43,7 @@ _MAX_CELL_CHARS: Final = 100
 class PlainRows:
     """The tests for one pass over a table.
 
-    `positions` has the columns that are read, and `unnamed` those without a heading or a rule.
+    `positions` has the columns that are read, and `unnamed` those to the right of the headings.
     """
 
     source: CsvSource

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from deploy.inputs.files import OLE_SIGNATURE, ZIP_SIGNATURE
-from deploy.inputs.tables.cell_kinds import RowPattern, is_all_text
+from deploy.inputs.tables.cell_kinds import RowPattern, is_all_text, kind_of
 from deploy.inputs.tables.column_batch import read_number
 from deploy.inputs.tables.header import Header, HeaderError, HeaderFinder, fold
 from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise
@@ -143,13 +143,22 @@ def _describe_unread(
         reason = f"has transactions under other headings; move them, or pass {rule}"
         return UnreadPart(sheet.description, reason, may_hold_rows=True)
     if own is None:
-        may_continue = any(pattern.matches(each.cells) for each in sheet.sample)
+        has_times = {"time", "amount"} <= header.matches.keys()
+        may_continue = any(
+            pattern.matches(each.cells) or (has_times and _has_time_and_number(each.cells))
+            for each in sheet.sample
+        )
     else:
         may_continue = _has_rows(sheet, own) and _may_be_same_day(header, own)
     if may_continue:
         reason = "may continue the table, but is not read; add it or leave it out with --map"
         return UnreadPart(sheet.description, reason, may_hold_rows=True)
     return UnreadPart(sheet.description, "has data, which is not read")
+
+
+def _has_time_and_number(cells: Sequence[str]) -> bool:
+    kinds = set(map(kind_of, cells))
+    return "value" in kinds and bool(kinds & {"time", "date_and_time"})
 
 
 def _may_be_same_day(first: Header, second: Header) -> bool:

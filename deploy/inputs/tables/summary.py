@@ -36,11 +36,7 @@ class Lines:
 
 @dataclass(frozen=True, slots=True)
 class UnreadPart:
-    """A part of a file that holds information and was not read, such as another sheet.
-
-    With `may_hold_rows`, the part could hide a difference: it is a sheet that may have rows of the
-    table, or a column that contradicts the rows that were read.
-    """
+    """A sheet that has data and was not read. With `may_hold_rows`, it may continue the table."""
 
     IGNORED: ClassVar[str] = IGNORED_BY_RULE
 
@@ -56,7 +52,8 @@ class UnreadPart:
 class TableSummary:
     """`columns` has the heading that each column was read from. `skipped` is keyed by reason.
 
-    The other headings are in `ruled_columns` if a rule names them, and else in `ignored_columns`.
+    The other headings are in `ruled_columns` if a rule names them. Those in `ignored_columns` need
+    none, because their columns are empty.
     `warnings` also has the text of each part in `unread` that no rule ignores.
     """
 
@@ -68,8 +65,6 @@ class TableSummary:
     warnings: list[str]
     unread: list[UnreadPart] = field(default_factory=list)
     ruled_columns: list[str] = field(default_factory=list)
-    doubts: dict[str, str] = field(default_factory=dict)
-    """Why a column that is not read may matter, by its heading."""
 
     def describe(self) -> list[str]:
         """The summary as lines of text, without the warnings."""

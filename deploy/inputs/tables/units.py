@@ -54,7 +54,7 @@ _NEUTRAL: Final = (
 _NAMES_A_RATE: Final = re.compile(r"/|per|[tr]ps|秒")
 _PER_SECOND: Final = re.compile(r"(?<![a-z])[tr]ps(?![a-z])|(/ ?|per )s(ec(ond)?)?\b|/ ?秒|毎秒")
 _TIME_PARTS: Final = {"time": ("date", "time"), "processed_at": ("processed_at", "processed_time")}
-OWN_ZONE: Final = re.compile(r"(?i)(z|utc|jst|\+[\d:]+|(:\d\d:|t\d\d:)[\d.]+ ?-[\d:]+)$")
+_OWN_ZONE: Final = re.compile(r"(?i)(z|utc|jst|\+[\d:]+|(:\d\d:|t\d\d:)[\d.]+ ?-[\d:]+)$")
 _WORD_BREAK: Final = re.compile(r"_|-(?!\d)|(?<=[a-z])(?=[A-Z])")
 _YEN_SIGN: Final = re.compile(r"^(?:[¥\\]|jpy|jp¥)")
 
@@ -108,7 +108,7 @@ class StatedUnits:
             times = (clean(cell) for cell in scan(list(zones)[-1]) if cell)
             if set(zones.values()) <= {"", "utc"}:
                 self._units.update(dict.fromkeys([name, *named], "utc"))
-            elif not all(map(OWN_ZONE.search, times)):
+            elif not all(map(_OWN_ZONE.search, times)):
                 rules = [] if name in zones else [format_rule(f"column.{name}", "HEADING")]
                 rules.append(format_rule(f"unit.{name}", "ZONE"))
                 where = " and ".join(quote(self._headings[part]) for part in named)

@@ -3,27 +3,27 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import click
 
 from deploy import topology
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_result
-from deploy.cli.map_option import map_option
+from deploy.cli.map_option import map_option, parse_rules
 from deploy.clusters import ClusterError
 from deploy.inputs.problems import MultipleInputError
 from deploy.inputs.tables.csv_table import Column, is_table
-from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.mapping import (
     NO_MAPPING,
     TableMapping,
 )
 from deploy.inputs.tables.mapping_draft import draft_mapping
-from deploy.inputs.values import InputError
+from deploy.inputs.tables.unruled_parts import UnruledPartsError
+from deploy.inputs.values import InputError, quote
 from deploy.merchants import registry_file
 from deploy.reconciliation import daily_file
 from loadtest.cli.load_options import warn
@@ -66,7 +66,8 @@ class _Result:
     "--write-map",
     metavar="FILE",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write a new mapping file with every column and sheet of the table, for you to edit.",
+    help="Draft the rules for every column and sheet of the table in this new file, and check "
+    "the table with them.",
 )
 @json_option
 def validate(
@@ -83,49 +84,54 @@ def validate(
     """
     if mapping and kind not in TABLE_READERS and not any(map(is_table, files)):
         raise click.UsageError("--map needs a CSV file or a workbook")
-    if write_map and (len(files) > 1 or not (kind in TABLE_READERS or is_table(files[0]))):
+    if write_map and (
+        len(files) > 1 or not (kind in TABLE_READERS if kind else is_table(files[0]))
+    ):
         raise click.UsageError("--write-map needs one CSV file or workbook")
     if write_map and write_map.exists():
         raise click.UsageError(f"{write_map} exists; give --write-map a new name")
+    if write_map:
+        kind = _write_mapping(write_map, files[0], kind, mapping)
+        mapping = parse_rules([str(write_map.absolute())])
     results, lines = [], []
     for file in files:
-        result, described = _validate(file, kind, mapping)
+        result, described = _validate(file, kind, mapping, write_map)
         results.append(result)
         verdicts = [f"invalid: {error}" for error in result.errors] or [f"valid {result.kind} file"]
         lines += [f"{file}: {verdict}" for verdict in verdicts]
         lines += [f"  {each}" for each in described]
     print_result(as_json, results, *lines)
-    if write_map:
-        _write_mapping(write_map, results[0], mapping)
     sys.exit(0 if all(each.valid for each in results) else 1)
 
 
-def _write_mapping(target: Path, result: _Result, mapping: TableMapping) -> None:
-    """Draft a mapping for a table, even an invalid one. One of unknown kind counts as a replay."""
-    columns = _ALL_COLUMNS.get(result.kind, replay_rows.COLUMNS)
-    read, doubts = result.summary.get("columns"), result.summary.get("doubts", {})
+def _write_mapping(target: Path, file: Path, kind: str | None, mapping: TableMapping) -> str:
+    """Draft a mapping for a table, even an invalid one, and return the table's kind.
+
+    One of unknown kind counts as a replay.
+    """
+    read: Collection[str] | None = None
     try:
-        path, is_clean_day = Path(result.file), result.valid and result.kind == "daily"
-        table = daily_file.DailyFile(path, mapping).table if is_clean_day else None
-        text = draft_mapping(path, columns, mapping, read, doubts, table)
-        target.write_text(text, encoding="utf-8")
+        kind = kind or detect_kind(file, mapping)
+        summary, _ = TABLE_READERS[kind](file, lambda warning: None, mapping)
+        read = cast("Collection[str] | None", summary.get("columns"))
+    except UnruledPartsError as problem:
+        read = problem.read
+    except InputError:
+        pass  # checking the table with the draft reports it
+    try:
+        draft = draft_mapping(file, _ALL_COLUMNS.get(kind, replay_rows.COLUMNS), mapping, read)
+        target.write_text(draft.text, encoding="utf-8")
     except (InputError, OSError) as problem:
         raise click.ClickException(f"cannot write {target}: {problem}") from problem
-    if is_clean_day and doubts:
-        warn(
-            f"check the rules of {target} for {list_headings(list(doubts))}. "
-            "If the warnings above show a problem, draft the mapping from another day. "
-            "If not, allow a contradiction with an expect or ignore.column rule"
-        )
-    advice = "Edit it, then pass it with --map"
-    if result.kind == "daily" and not result.valid:
-        advice += (
-            " and another --write-map, which declares the other columns once the file is valid"
-        )
-    click.echo(f"Wrote {target}. {advice}.", err=True)
+    click.echo(f"Wrote {target}. Check it, then pass it with --map.", err=True)
+    for heading, values in draft.ignored.items():
+        click.echo(f"  It ignores {quote(heading)}: {values}", err=True)
+    return kind or "replay"
 
 
-def _validate(file: Path, kind: str | None, mapping: TableMapping) -> tuple[_Result, list[str]]:
+def _validate(
+    file: Path, kind: str | None, mapping: TableMapping, draft: Path | None
+) -> tuple[_Result, list[str]]:
     """Validate an input file, such as a topology or drill; return the result and summary lines."""
     result = _Result(str(file), kind)
 
@@ -144,6 +150,8 @@ def _validate(file: Path, kind: str | None, mapping: TableMapping) -> tuple[_Res
     except (ClusterError, drill.DrillError, InputError, topology.TopologyError) as problem:
         result.valid = False
         result.errors = [text.removeprefix(f"{file}: ") for text in _list_errors(problem)]
+        if draft and isinstance(problem, UnruledPartsError):
+            result.errors = [f"only you can decide about {problem.parts}; see the end of {draft}"]
         result.message = "\n".join(result.errors)
         return result, []
     result.summary = {name: each for name, each in summary.items() if name != "warnings"}

@@ -109,7 +109,6 @@ class Replay:
     terminals: int
     duration_s: float
     totals: Totals
-    ignored_columns: list[str]
     peak_rate: int
     peak_at_s: float
     summary: TrafficSummary | None = None
@@ -271,7 +270,6 @@ class _Scheduler:
             terminals=len(self._last),
             duration_s=max(at_ms for _, at_ms in self._last.values()) / 1000,
             totals=dict(sorted(self._totals.items())),
-            ignored_columns=file.ignored,
             peak_rate=peak_rate,
             peak_at_s=peak_at_s,
             summary=self._summarise(file, rows),

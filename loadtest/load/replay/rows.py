@@ -22,7 +22,6 @@ from deploy.inputs.tables.chunks import (
 )
 from deploy.inputs.tables.column_batch import read_number
 from deploy.inputs.tables.csv_table import TOTAL, Column, CsvTable, Row
-from deploy.inputs.tables.header import locate_heading
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule, normalise
 from deploy.inputs.tables.summary import describe_loss
 from deploy.inputs.tables.vocabulary import AMOUNT as AMOUNT  # the released location
@@ -33,7 +32,6 @@ from loadtest.client.request import TYPE_NAMES, Type
 from loadtest.client.services import Service
 from loadtest.load.replay.totals import SubtotalFinder
 from loadtest.load.schedule import MAX_TERMINALS
-from loadtest.load.summary import describe_ignored as describe_ignored  # the released location
 from loadtest.load.times import TIME_COLUMNS, ChunkTimeReader, PlainTime
 from node.ledger.services import PAIRS
 from node.ledger.validation import holds_card_number
@@ -50,10 +48,6 @@ COLUMNS: Final = (
     Column("original", ("original_id", "元取引ID", "元取引番号"), free_text=True),
 )
 _ID_COLUMNS: Final = ("terminal", "id", "original")
-_MAY_HOLD_CARDS: Final = re.compile(
-    r"card|token|memo|note|pan|カード|会員番号|トークン|メモ|備考", re.I
-)
-_WORDS_WITH_PAN: Final = re.compile(r"compan[yi]|japan|timespan|panel|expan[ds]|participant", re.I)
 _CREDITS: Final = frozenset({Type.REFUND, Type.VOID, Type.CANCEL, Type.REVERSAL})
 _WITHOUT_AMOUNT: Final = frozenset({Type.BALANCE, Type.ADVICE})
 _TRANSIT_CARDS: Final = re.compile(r"交通系(ic(カード)?|電子マネー)?|transit[-_]?ic", re.I)
@@ -96,23 +90,16 @@ class ReplayFile:
 
     def __init__(self, path: Path, mapping: TableMapping = NO_MAPPING) -> None:
         self.path = path
-        self.table = CsvTable(path, COLUMNS, mapping)
+        self.table = CsvTable(path, COLUMNS, mapping, kind="replay")
         self.times = ChunkTimeReader(self.table)
         _ignore_unfit_columns(self.table)
         self._parse_payment = once_per_value(_parse_payment)
-        self.ignored = self.table.ignored
         self._subtotals = SubtotalFinder(self.table)
         self.table.on_filtered = self._add_filtered
         found = self.table.found
         # Ids are exempt, as one in ten long numbers passes the Luhn check.
         screened: tuple[str, ...] = ("amount", "service", "type")
         self._screened = {found[each]: each for each in screened if each in found}
-        headings = self.table.headings
-        exempt = {at for each in mapping.ignored_columns for at in locate_heading(each, headings)}
-        for at, heading in enumerate(headings):
-            name = _WORDS_WITH_PAN.sub(" ", unicodedata.normalize("NFKC", heading))
-            if at not in found.values() and at not in exempt and _MAY_HOLD_CARDS.search(name):
-                self._screened[at] = heading
 
     def __iter__(self) -> Iterator[Transaction]:
         """Yield the file's transactions, skipping total rows. Raises `InputError`."""
@@ -208,13 +195,9 @@ class ReplayFile:
         for at, name in self._screened.items():
             text = row.values[at] if at < len(row.values) else ""
             if _is_card_number(text):
-                unused = ""
-                if name not in row.cells:
-                    rule = format_rule("ignore.column", name)
-                    unused = f", or delete this column, which is not used, or pass {rule}"
                 raise row.error(
                     f"{name}: holds a card number, or another long number that passes the Luhn "
-                    f"check; remove it{unused}"
+                    "check; remove it"
                 )
 
     def _count_errors(self, first: Row, rest: Iterator[Row]) -> str:

@@ -28,7 +28,10 @@ EXTRA_COLUMNS = {
 
 
 def write_table(path, rng, rows, amount, *, is_spoilt):
-    """Write rows, given as dicts, with more columns in any order. `amount` is a heading."""
+    """Write rows, given as dicts, with more columns in any order. `amount` is a heading.
+
+    Returns the rules that those columns need.
+    """
     extra = {name: each for name, each in EXTRA_COLUMNS.items() if rng.random() < 0.4}
     rows = [row | {name: each(n) for name, each in extra.items()} for n, row in enumerate(rows)]
     headings = rng.sample(list(rows[0]), len(rows[0]))
@@ -39,6 +42,7 @@ def write_table(path, rng, rows, amount, *, is_spoilt):
     csv.writer(text, delimiter=rng.choice(",,\t")).writerows([headings, *lines])
     ending = rng.choice(["", "", "", "", "\x1a", '"open']) if is_spoilt else ""
     path.write_bytes((text.getvalue() + ending).encode())
+    return [f"ignore.column={name}" for name in extra if name]
 
 
 def spoil(rng, lines, headings, amount_at):

@@ -16,6 +16,7 @@ from deploy.merchants import registry_file
 from loadtest.load.rate_table import RATE
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.times import TIME_COLUMNS
+from tests.deploy.inputs.unread import ignoring_the_rest
 
 SALES = (*TIME_COLUMNS, AMOUNT, TERMINAL)
 RATES = (*TIME_COLUMNS, RATE)
@@ -196,7 +197,8 @@ def test_header_of_several_rows_names_each_column(book, tmp_path, rows, merges, 
     if as_csv:
         with (path := tmp_path / "t.csv").open("w", encoding="utf-8", newline="") as file:
             csv.writer(file).writerows([*rows, data, *rows])
-    assert [row.cells for row in CsvTable(path, SALES)] == [
+    read_rows = ignoring_the_rest(lambda mapping: list(CsvTable(path, SALES, mapping)))
+    assert [row.cells for row in read_rows] == [
         {"time": "2026/5/1 9:00", "terminal": "T1", "amount": "10"}
     ]
 
@@ -306,7 +308,7 @@ def test_rate_unit_in_a_title_is_refused_if_unknown_or_contradicted(text, head):
 )
 def test_total_row_or_trailer_is_skipped_and_handed_to_the_caller(text, closing, reason):
     path = text(f"k,rrn,type,amount,merchant / 2,A,SALE,10,M / 2,B,SALE,20,M / {closing}")
-    rows = list(CsvTable(path, DAILY).rows_and_totals())
+    rows = list(CsvTable(path, DAILY, read_mapping(["ignore.column=k"])).rows_and_totals())
     assert [each.skipped for each in rows] == ["", "", reason]
     assert rows[-1].values == closing.split(",")
 
@@ -325,8 +327,13 @@ def test_incomplete_row_of_a_merchant_with_a_total_like_name_is_not_skipped(text
 
 def test_replay_skips_a_typed_trailer_and_warns_of_a_last_row_that_equals_the_sum(text):
     rows = ",時刻,金額 / D,9:00,10 / D,9:01,20 / T,9:02,30"
-    assert compile_replay(text(f"レコード区分{rows}"), None).rows == 2
-    [warning] = compile_replay(text(f"x{rows}"), None).summary.warnings
+
+    def replay(heading):
+        mapping = read_mapping([f"ignore.column={heading}"])
+        return compile_replay(text(heading + rows), None, mapping=mapping)
+
+    assert replay("レコード区分").rows == 2
+    [warning] = replay("x").summary.warnings
     assert warning.startswith("line 4: ")
     assert "--map ignore.line=4" in warning
 
@@ -344,9 +351,11 @@ def test_data_row_above_the_header_is_refused(text):
     assert read(path, "ignore.line=1")[0] == ["5"]
 
 
-def test_values_under_an_empty_heading_are_reported(text):
-    _, table = read(text("時刻,,金額 / 9:00,x,5"))
-    assert table.summary().warnings == ["line 2: column 2 has no heading, and is ignored"]
+def test_values_under_an_empty_heading_need_a_rule(text):
+    path = text("時刻,,金額 / 9:00,x,5")
+    with pytest.raises(InputError, match="'#2'"):
+        read(path)
+    assert read(path, "ignore.column=#2")[0] == ["5"]
 
 
 @pytest.mark.soak(ci=True)
@@ -408,7 +417,7 @@ def test_unknown_type_that_ends_like_a_total_is_refused(text):
 
 def test_record_type_of_the_first_row_is_no_trailer(text):
     path = text("record_type,time,amount / T,9:00,100 / T,9:01,200")
-    assert read(path)[0] == ["100", "200"]
+    assert read(path, "expect.record_type=T")[0] == ["100", "200"]
 
 
 @pytest.mark.parametrize(
@@ -425,7 +434,7 @@ def test_title_with_a_sign_or_a_factor_is_refused(text, title):
 )
 def test_unit_or_zone_in_an_unread_column_is_refused(text, columns, heading, cell):
     path = text(f"time,{heading},in / 9:00,600,{cell}")
-    with pytest.raises(InputError, match=r"--map '?unit\."):
+    with pytest.raises(InputError, match="column 'in'"):
         read(path, columns=columns)
     assert read(path, "ignore.column=in", columns=columns, column=heading)[0] == ["600"]
 

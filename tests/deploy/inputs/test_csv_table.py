@@ -75,7 +75,7 @@ def test_random_csv_round_trips_and_a_corrupt_byte_raises_only_input_errors(tmp_
 def test_total_rows_are_available_in_their_place(tmp_path):
     path = tmp_path / "day.csv"
     path.write_text("amount,note\n100,a\n合計,100\n200,b\n", encoding="utf-8")
-    table = CsvTable(path, [Column("amount", required=True, numeric=True)])
+    table = CsvTable(path, [Column("amount", required=True, numeric=True), Column("note")])
     rows = [(row.line, row.skipped, row.values[1]) for row in table.rows_and_totals()]
     assert rows == [(2, "", "a"), (3, "total", "100"), (4, "", "b")]
     assert [row.line for row in table] == [2, 4]

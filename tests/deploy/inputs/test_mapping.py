@@ -136,7 +136,7 @@ def test_mapping_file_with_an_empty_or_ambiguous_value_is_refused(tmp_path, text
 )
 def test_rule_chooses_the_column(open_table, header, rule, amount):
     table = open_table(f"title\n{header}\n1,2", rule)
-    assert amounts(table) == [amount]
+    assert [row["amount"] for row in table.scan()] == [str(amount)]
     assert "type" not in table.found
 
 
@@ -220,7 +220,7 @@ def test_rule_that_does_not_fit_the_table_is_refused(open_table, rule, message):
 )
 def test_minus_rule_subtracts_the_debit_column(open_table, cells, amount):
     table = open_table(f"in,out\n{cells}", "column.amount=in", "minus.amount=out")
-    assert (amounts(table), table.ignored) == ([amount], [])
+    assert (amounts(table), table.unruled) == ([amount], [])
 
 
 @pytest.mark.parametrize(("heading", "cause"), [("out", "5 minus x"), ("amount", "already read")])
@@ -237,12 +237,12 @@ def test_long_filter_gives_one_warning_for_its_unused_values(open_table, tmp_pat
     assert "4,998 other values" in warning
 
 
-def test_strict_check_names_each_column_without_a_rule(open_table):
+def test_refusal_names_each_column_without_a_rule(open_table):
     text = "amount,,a,b\n1,2,x,y"
-    with pytest.raises(InputError, match="column 'a', column 'b', column '#2';"):
-        open_table(text).require_rules()
+    with pytest.raises(InputError, match="columns '#2', 'a', 'b',"):
+        amounts(open_table(text))
     table = open_table(text, "ignore.column=#2", "ignore.column=a", "keep.b=y")
-    table.require_rules()
+    assert amounts(table) == [1]
     assert table.summary().ruled_columns == ["#2", "a", "b"]
 
 

@@ -14,6 +14,7 @@ from deploy.inputs.tables.csv_table import Column, CsvTable
 from deploy.inputs.tables.number_formats import NumberFormat
 from deploy.inputs.tables.records import BrokenCell
 from deploy.inputs.values import InputError
+from tests.deploy.inputs.unread import ignoring_the_rest
 
 COLUMNS = (
     Column("name", required=True),
@@ -149,7 +150,9 @@ def test_formula_result_of_zero_is_refused_if_the_workbook_asks_for_recalculatio
 
 
 def test_excel_error_cell_is_refused_only_in_a_column_that_is_read(save):
-    assert read(save(["a", 1, "#N/A"])) == [("a", "1")]
+    path = save(["a", 1, "#N/A"])
+    (row,) = ignoring_the_rest(lambda mapping: list(CsvTable(path, COLUMNS, mapping)))
+    assert row.cells == {"name": "a", "amount": "1"}
     with pytest.raises(InputError, match="line 2: name: the cell holds the error #N/A"):
         read(save(["#N/A", 1]))
 

@@ -1,5 +1,6 @@
 """A zone in the heading of a date or a time is applied to both, or needs a rule."""
 
+import itertools
 import json
 
 import pytest
@@ -16,11 +17,14 @@ OTHER_ZONES = "PST", "SGT", "UTC-9", "+08:00", "America/New_York"
 
 @pytest.fixture
 def read(tmp_path):
+    numbers = itertools.count()
+
     def read(headings, rows, rules):
         path = tmp_path / "t.csv"
         lines = [f"{headings},amount", *(f"{row},100" for row in rows.split("|"))]
         path.write_text("\n".join(lines), encoding="utf-8")
         options = [f"--map={rule}" for rule in rules.split()]
+        options += ["--write-map", str(tmp_path / f"{next(numbers)}.toml")]
         (result,) = json.loads(CliRunner().invoke(validate, [str(path), "--json", *options]).stdout)
         return result["message"] or result["summary"]["start"]
 

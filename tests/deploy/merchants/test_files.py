@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from deploy.cli.windows import line
+from deploy.inputs.tables.mapping import read_mapping
 from deploy.inputs.values import InputError
 from deploy.merchants import EXAMPLE, fields, registry_file
 from deploy.merchants.notices.settings import load
@@ -36,10 +37,11 @@ def test_excel_csv_and_toml_give_the_same_registry(tmp_path):
     expected = Registry(
         {"001": Merchant("㈱見本", contracts, (fax,))}, {"0001": "001", "0002": "001"}
     )
-    warnings = []
-    assert registry_file.read(tmp_path / "m.csv", warnings.append) == expected
+    with pytest.raises(InputError, match="column 'emial'"):
+        registry_file.read(tmp_path / "m.csv")
+    mapping = read_mapping(["ignore.column=emial"])
+    assert registry_file.read(tmp_path / "m.csv", mapping=mapping) == expected
     assert registry_file.read(tmp_path / "m.toml") == expected
-    assert "'emial' (did you mean 'email'?)" in warnings[0]
 
 
 @pytest.mark.parametrize(

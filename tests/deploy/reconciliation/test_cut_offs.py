@@ -142,11 +142,9 @@ def test_late_sale_must_be_in_one_of_two_files(day, run, listed, previous, termi
     day.start_next_day()
     first, late, last = pay_late(day, terminal)
     without = format_csv([first, last])
-    strict = "--strict", "--map=ignore.column=approval_code"
-    assert listed(day) == listed(day, *strict) == listed(day, *previous(yesterday)) == []
+    assert listed(day) == listed(day, *previous(yesterday)) == []
     assert categories(listed(day, text=without)) == ["at_cut_off"]
     assert "--previous" in run(day, text=without).stdout.splitlines()[0]
-    assert categories(listed(day, *strict, text=without)) == ["only_ledger"]
     assert categories(listed(day, *previous(yesterday), text=without)) == ["only_ledger"]
     assert listed(day, *previous([*yesterday, late]), text=without) == []
     assert categories(listed(day, *previous([*yesterday, late]))) == ["duplicate"]
@@ -271,8 +269,6 @@ def test_follow_up_that_an_outage_delays_past_midnight_is_left_open(day, listed,
     day.deliver(refund)
     date = "--date", str(day.date)
     assert categories(listed(day, *date)) == ["at_cut_off"]
-    strict = "--strict", "--map=ignore.column=approval_code"
-    assert categories(listed(day, *date, *strict)) == ["unclear_time"]
     assert categories(listed(day, *date, *previous([*yesterday, day.rows()[1]]))) == ["duplicate"]
 
 

@@ -15,7 +15,6 @@ from tests.deploy.reconciliation.trading_day import HEADER, TradingDay, format_c
 
 READ = HEADER.split(",")
 CREDITS = ("REFUND", "VOID", "REVERSAL")
-# Each would make a guess fire on most of the columns below.
 MISLEADING_HEADINGS = (
     *(
         "Status",
@@ -95,11 +94,9 @@ def change(rng, name, row):
     return rng.choice([each for each in others[name] if each != text])
 
 
-def turn_off_guesses(path, declared, renamed):
-    """Edit a draft as a user with misleading headings would, so that only declarations judge."""
-    rules = tomllib.loads(path.read_text())
-    rules["ignore"] = {"column": [name for name in rules.pop("watch") if name not in declared]}
-    text = json.dumps(rules)
+def rename_columns(path, renamed):
+    """Give the columns of a draft other headings, which must mean nothing to a reader."""
+    text = json.dumps(tomllib.loads(path.read_text()))
     for name, heading in renamed.items():
         text = text.replace(f'"{name}"', f'"{heading}"')
     path.write_text(tomlkit.dumps(json.loads(text)), encoding="utf-8")
@@ -123,17 +120,19 @@ def test_draft_accepts_nine_clean_days_and_no_changed_cell(run, draft, monkeypat
     monkeypatch.setattr(column_batch, "_BATCH_CELLS", rng.randrange(50, 500))
     day, rows, declarable = write_day(rng, 0)
     header = ",".join(rows[0])
-    mapping = draft(format_csv([row.values() for row in rows], header))
+    decisions = "expect.state=一括", "expect.state=分割", "when.declined.expect.state=xx"
+    text = format_csv([row.values() for row in rows], header)
+    mapping = draft(text, *(f"--map={rule}" for rule in decisions))
     if seed % 2:
         headings = rng.sample(MISLEADING_HEADINGS, len(rows[0]) - len(READ))
         header = ",".join([*READ, *headings])
         renamed = dict(zip(list(rows[0])[len(READ) :], headings, strict=True))
-        turn_off_guesses(mapping, declarable, renamed)
+        rename_columns(mapping, renamed)
 
     def to_text(rows):
         return format_csv([row.values() for row in rows], header)
 
-    options = "--strict", "--map", str(mapping)
+    options = "--map", str(mapping)
     for number in range(1, 10):
         day, rows, _ = write_day(rng, number)
         done = run(day, *options, "--date", str(day.date), text=to_text(rows))
@@ -143,7 +142,7 @@ def test_draft_accepts_nine_clean_days_and_no_changed_cell(run, draft, monkeypat
     cancelled = {row["rrn"] for row in rows if row["rrn"] == row["original_rrn"]}
     booked = [row for row in rows if row["response_code"] == "00" and row["rrn"] not in cancelled]
     for name in (*READ, *declarable) * (4 if seed else 1):
-        candidates = rows if name in declarable else [e for e in booked if is_checked(name, e)]
+        candidates = [row for row in booked if name in declarable or is_checked(name, row)]
         if not candidates:
             continue
         row = rng.choice(candidates)
@@ -221,13 +220,12 @@ def test_column_cannot_be_both_ignored_and_declared(shop, run, rule):
     assert (done.exit_code, "both ignored and declared" in done.stderr) == (2, True)
 
 
-def test_draft_depends_on_the_values_alone_and_keeps_given_rules(shop, draft):
+def test_draft_declares_what_it_can_and_keeps_given_rules(shop, draft):
     cells = "JPY,777,417,a|JPY,1000,417,b|JPY,500,417,c|JPY,-300,417,d|JPY,-200,417,e"
-    for a, b, c, d in ("abcd", ("Settled Amount", "Currency Rate", "Status", "Error Code")):
-        rules = tomllib.loads(draft(with_cells(shop, f"{a},{b},{c},{d}", cells)).read_text())
-        assert (rules["expect"], rules["same"]) == ({a: "JPY"}, {"amount": b})
-        assert (rules["watch"], "ignore" in rules) == (["approval_code", a, b, c, d], False)
-    given = "--map=when.refund.expect.a=JPY", "--map=same.amount=b", "--map=watch=c"
+    rules = tomllib.loads(draft(with_cells(shop, "a,b,batch,memo", cells)).read_text())
+    assert (rules["expect"], rules["same"]) == ({"a": "JPY"}, {"amount": "b"})
+    assert rules["ignore"] == {"column": ["batch", "memo"]}
+    given = "--map=when.refund.expect.a=JPY", "--map=same.amount=b", "--map=ignore.column=d"
     rules = read_mapping([str(draft(with_cells(shop, "a,b,c,d", cells), *given))]).list_rules()
     assert {each.removeprefix("--map=") for each in given} <= set(rules)
 

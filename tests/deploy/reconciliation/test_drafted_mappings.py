@@ -1,10 +1,7 @@
 """Drafts and declarations work beside other rules, and with awkward headings and small files."""
 
-import shlex
-
 import pytest
 
-from node.ledger.commands import Type
 from tests.deploy.reconciliation.trading_day import HEADER, format_csv
 
 AMOUNTS = 777, 1000, 500
@@ -34,7 +31,7 @@ def nightly(run, draft):
         mapping = draft(clean, *(f"--map={rule}" for rule in rules))
 
         def job(text, day=day):
-            return run(day, "--strict", f"--map={mapping}", text=text).exit_code
+            return run(day, f"--map={mapping}", text=text).exit_code
 
         assert job(clean) == 0, mapping.read_text()
         return job
@@ -59,21 +56,19 @@ def test_second_amount_is_declared_in_either_unit(shop, nightly, rule, amounts, 
 
 def test_amount_is_not_mistaken_for_an_unread_heading_of_that_name(shop, nightly):
     columns = {"amount": "750|970|480", "net": "750|970|480", "gross": "777|1000|500"}
-    job = nightly(shop, export(shop, **columns, x="777|1000|500"), "column.amount=gross")
+    job = nightly(
+        shop,
+        export(shop, **columns, x="777|1000|500"),
+        "column.amount=gross",
+        "ignore.column=amount",
+    )
     assert job(export(shop, **columns, x="777|1001|500")) == 1
 
 
 @pytest.mark.parametrize("settled", ["777,00|1000,00|500,00", "7.77E+02|1.000E+03|5.00E+02"])
-def test_settled_amount_is_read_like_the_amount(shop, run, settled):
-    assert run(shop, text=export(shop, settled=settled)).exit_code == 0
-    assert run(shop, text=export(shop, settled=settled.replace("1", "2"))).exit_code == 1
-
-
-@pytest.mark.parametrize("original", ["777|1000|900", "0.777|1|0.9"])
-def test_advised_rule_fits_the_unit_of_a_second_amount(shop, run, listed, original):
-    text, unit = export(shop, amount="0.777|1|0.5", x=original), "--map=unit.amount=千円"
-    words = shlex.split(run(shop, unit, text=text).stderr.partition("equal with ")[2])
-    assert len(listed(shop, unit, "--map", words[1].rstrip(","), text=text)) == 1
+def test_settled_amount_is_read_like_the_amount(shop, nightly, settled):
+    job = nightly(shop, export(shop, settled=settled))
+    assert job(export(shop, settled=settled.replace("1", "2"))) == 1
 
 
 def test_column_of_a_skip_rule_is_declared_too(shop, nightly):
@@ -103,7 +98,7 @@ def test_copy_of_a_constant_amount_is_not_expected_again(day, nightly):
 
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
-    "heading", ["a.b", 'a"b', "a\\b", "a'b", "a=b", "a\nb", "Ref #", "12.000", "“a”", "a\x1bb"]
+    "heading", ["a.b", 'a"b', "a\\b", "a'b", "a=b", "a\nb", "a #", "12.000", "“a”", "a\x1bb"]
 )
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_awkward_heading_is_declared(shop, nightly, heading, is_repeated):
@@ -126,16 +121,9 @@ def test_changed_cell_in_the_only_row_stops_the_job(day, nightly, change):
     assert nightly(day, export(day))(export(day, **change)) == 1
 
 
-def test_refunds_of_both_signs_do_not_make_a_draft_refuse_its_own_day(shop, nightly):
-    sale = shop.pay(amount=900)
-    for amount in (100, 200):
-        shop.pay(Type.REFUND, amount, of=sale)
-    nightly(shop, export(shop, x="777|1000|500|900|-100|200"))
-
-
 def test_exception_without_a_rule_is_refused(shop, run):
     text = export(shop, status="ok|declined|ok")
-    done = run(shop, "--strict", "--map=when.refund.ignore.column=status", text=text)
+    done = run(shop, "--map=when.refund.ignore.column=status", text=text)
     assert (done.exit_code, "no expect or same rule" in done.stderr) == (2, True)
 
 

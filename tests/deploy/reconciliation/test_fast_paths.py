@@ -60,8 +60,8 @@ def write_daily(path, seed, *, is_spoilt):
             "営業日": "2026/12/26",
         }
         rows.append({name: cell for name, cell in row.items() if name not in absent})
-    write_table(path, rng, rows, "金額", is_spoilt=is_spoilt)
-    return read_mapping(each for each in RULES if rng.random() < 0.3)
+    ignored = write_table(path, rng, rows, "金額", is_spoilt=is_spoilt)
+    return read_mapping([*ignored, *(each for each in RULES if rng.random() < 0.3)])
 
 
 def read(path, mapping):

@@ -7,7 +7,6 @@ import random
 
 import pytest
 
-from deploy.reconciliation.merchants import are_own_numbers
 from deploy.reconciliation.model import FileRow, PreviousRow
 from deploy.reconciliation.times import Order, compare_times, select_latest
 from node.ledger.commands import Type
@@ -97,25 +96,17 @@ def test_total_is_checked_as_its_label_or_its_rule_says(day, run, total, rule, s
     day.pay(amount=23)
     rows = [[*row, brand] for row, brand in zip(day.rows(), ("VISA", "JCB", "VISA"), strict=True)]
     options = ("--map", f"total.{rule}") if rule else ()
-    result = run(day, *options, text=format_csv(rows, f"{HEADER},brand") + total)
+    result = run(
+        day, "--map=ignore.column=brand", *options, text=format_csv(rows, f"{HEADER},brand") + total
+    )
     assert result.exit_code == status, result.output
 
 
-@pytest.mark.parametrize(
-    ("pairs", "expected"),
-    [("1A 2B", True), ("1A 1B", False), ("1A 2A", False), ("1A BB", False), ("1A CB", False)],
-)
-def test_own_merchant_numbers_must_be_foreign_and_one_to_one(pairs, expected):
-    assert are_own_numbers(map(tuple, pairs.split()), "ABC") == expected
-
-
-def test_conclusion_names_every_column_and_strict_needs_a_rule_for_each(day, run):
+def test_conclusion_names_every_column(day, run):
     compared, others = run(day).stdout.splitlines()[0].split("Not compared:")
     assert "'amount'" in compared
     assert "'approval_code'" in others
-    refused = run(day, "--strict")
-    assert (refused.exit_code, "approval_code" in refused.stderr) == (2, True)
-    result = json.loads(run(day, "--strict", "--map=ignore.column=approval_code", "--json").stdout)
+    result = json.loads(run(day, "--json").stdout)
     assert result["agrees"]
     assert {*result["compared_columns"], *result["uncompared_columns"]} == set(HEADER.split(","))
 

@@ -338,7 +338,9 @@ def test_duplicate_gets_a_warning_about_overlapping_files_only_if_it_is_a_copy(d
 def test_message_about_a_missing_column_lists_the_unrecognised_headings(day, run, column):
     with day.lost():
         day.pay(Type.VOID, of=day.pay())
-    result = run(day, text=format_csv(day.rows()).replace(column, "Field 7"))
+    result = run(
+        day, "--map=ignore.column=Field 7", text=format_csv(day.rows()).replace(column, "Field 7")
+    )
     assert f"no {column} column" in result.stderr
     assert "'Field 7'" in result.stderr
 

@@ -65,7 +65,6 @@ def test_report_leads_with_the_conclusion_and_accounts_for_both_sides(day, run):
     assert lines[0] == lines[-1]
     assert lines[0].startswith("Differences in 1 of 3 payments.")
     assert ["5", "14,215", "3", "1,077"] in [line.split()[-4:] for line in lines]
-    assert any("ignored columns: 'approval_code'" in line for line in lines)
 
 
 def test_comparison_that_loses_a_row_gives_no_result(day, run, monkeypatch):
@@ -213,14 +212,12 @@ def test_time_parser_raises_nothing():
         assert parsed is None or parsed[1] > 0
 
 
-def test_merchants_are_compared_unless_the_acquirer_has_its_own_numbers(day, listed):
+def test_merchants_are_compared_unless_the_user_says_otherwise(day, listed):
     (row,) = day.rows()
     ours, row[MERCHANT] = row[MERCHANT], "40001"
     text = format_csv([row])
-    strict = ("--strict", "--map", "ignore.column=approval_code")
-    assert listed(day, text=text) == []
-    assert categories(listed(day, *strict, text=text)) == ["merchant_differs"]
-    assert listed(day, *strict, "--no-compare-merchants", text=text) == []
+    assert categories(listed(day, text=text)) == ["merchant_differs"]
+    assert listed(day, "--no-compare-merchants", text=text) == []
     assert listed(day, "--map", f"value.merchant.40001={ours}", text=text) == []
 
 
@@ -362,7 +359,7 @@ def test_copy_in_an_undone_payment_is_a_duplicate_unless_kessai_repeats_it(
 @pytest.mark.parametrize(("trailer", "is_right"), [("8,3,7600", True), ("8,4,7600", False)])
 def test_trailer_must_match_the_rows(refunded, listed, trailer, is_right):
     text = format_csv([["2", *row] for row in refunded.rows()], f"レコード区分,{HEADER}")
-    found = listed(refunded, text=f"{text}{trailer}\r\n9\r\n")
+    found = listed(refunded, "--map=expect.レコード区分=2", text=f"{text}{trailer}\r\n9\r\n")
     assert categories(found) == ([] if is_right else ["total_differs"])
 
 

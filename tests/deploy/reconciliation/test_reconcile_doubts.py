@@ -78,7 +78,7 @@ def test_row_inside_a_quoted_cell_is_an_unread_part(day, listed):
     with day.lost():
         day.pay()
     text = f"{HEADER},memo\n" + "".join(f'{",".join(row)},"\n' for row in day.rows())
-    assert categories(listed(day, text=text)) == ["unread_part"]
+    assert categories(listed(day, "--map=ignore.column=memo", text=text)) == ["unread_part"]
 
 
 @pytest.mark.parametrize(
@@ -186,25 +186,26 @@ def test_skipped_line_with_a_reference_or_an_unreadable_sum_is_listed(
 @pytest.mark.parametrize(
     ("heading", "cells"),
     [
-        ("status", ("Settled", "Funded", "Refunded")),
         ("entry_type", ("chip", "contactless", "keyed")),
-        ("売上区分", ("一括", "分割", "一括")),
+        ("支払区分", ("一括", "分割", "一括")),
         ("cvv_result", ("M", "", "")),
         ("3Dセキュア認証結果", ("Y", "A", "")),
         ("error_code", ("0000", "0000", "0000")),
     ],
 )
-def test_usual_column_of_a_processor_needs_no_rule(day, listed, heading, cells):
+def test_usual_column_of_a_processor_needs_only_the_draft(day, listed, draft, heading, cells):
     day.pay(Type.REFUND, 300, of=day.pay())
     rows = [[*row, cell] for row, cell in zip(day.rows(), cells, strict=True)]
-    assert listed(day, text=format_csv(rows, f"{HEADER},{heading}")) == []
+    text = format_csv(rows, f"{HEADER},{heading}")
+    assert listed(day, f"--map={draft(text)}", text=text) == []
 
 
-def test_reference_beside_the_table_is_an_unread_part(day, listed):
+def test_cell_beside_the_table_needs_a_rule(day, run):
     (row,) = day.rows()
-    for beside, expected in (("checked", []), ("0000FFFF0000", ["unread_part"])):
-        file = workbook([HEADINGS, [*row, "", beside, 9000]])
-        assert categories(listed(day, **file)) == expected
+    file = workbook([HEADINGS, [*row, "", "0000FFFF0000"]])
+    refused = run(day, **file)
+    assert (refused.exit_code, "'#12'" in refused.stderr) == (2, True)
+    assert run(day, "--map=ignore.column=#12", **file).exit_code == 0
 
 
 @pytest.mark.parametrize(("code", "is_charged"), [("00", True), ("10", True), ("51", False)])
@@ -242,16 +243,20 @@ def test_whole_row_that_is_commented_out_is_listed(day, listed):
     ("heading", "unset", "flag"),
     [("chargeback", "N", "Y"), ("チャージバック", "0", "1"), ("Dispute Status", "", "complete")],
 )
-def test_chargeback_flag_that_is_set_needs_a_rule(day, run, heading, unset, flag):
+def test_chargeback_flag_that_is_set_breaks_the_drafted_rule(day, run, draft, heading, unset, flag):
     day.pay()
     first, second = day.rows()
 
     def flagged(cell):
         return format_csv([[*first, cell], [*second, unset]], f"{HEADER},{heading}")
 
-    assert run(day, text=flagged(unset)).exit_code == 0
-    differing = run(day, text=flagged(flag))
-    assert (differing.exit_code, f"ignore.column={heading}" in differing.stdout) == (1, True)
+    rules = f"--map={draft(flagged(unset))}"
+    assert run(day, rules, text=flagged(unset)).exit_code == 0
+    differing = run(day, rules, text=flagged(flag))
+    assert (differing.exit_code, heading in differing.stdout + differing.stderr) == (
+        1 if unset else 2,  # an empty column has no rule
+        True,
+    )
     assert run(day, "--map", f"ignore.column={heading}", text=flagged(flag)).exit_code == 0
 
 

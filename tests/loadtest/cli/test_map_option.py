@@ -84,12 +84,6 @@ def test_total_row_may_include_filtered_rows_or_not(validate, total):
     assert totals(validate(text, "skip.result=ng")) == {"CREDIT SALE": (2, 300)}
 
 
-def test_ignored_column_is_not_screened_for_card_numbers(validate):
-    text = "time,amount,memo\n0,5,4111111111111111"
-    assert "ignore.column=memo" in validate(text)["message"]
-    assert validate(text, "ignore.column=memo")["valid"]
-
-
 def test_rate_table_takes_its_column_and_unit_from_rules(validate):
     result = validate(RATES, *RATE_RULES)
     assert (result["kind"], result["summary"]["peak_per_s"]) == ("rate-table", 20)
@@ -98,7 +92,7 @@ def test_rate_table_takes_its_column_and_unit_from_rules(validate):
 def test_merchant_export_needs_a_rule_for_its_closed_shops(validate):
     text = "店番,端末ID,状態\nM1,T1,稼働中\nM2,T2,解約\n"
     rules = ("column.merchant=店番", "default.contracts=credit")
-    assert "1 row with --map 'skip.状態=解約'" in validate(text, *rules)["message"]
+    assert "column '状態'" in validate(text, *rules)["message"]
     result = validate(text, *rules, "keep.状態=稼働中")
     assert (result["kind"], result["summary"]["merchants"]) == ("merchants", 1)
 
@@ -109,8 +103,8 @@ def test_merchant_export_needs_a_rule_for_its_closed_shops(validate):
         ("rrn,type", "00000004A001,sale", [], "daily"),
         ("参照番号,区分", "00000004A001,売上", [], "daily"),
         ("ref,type", "00000004A001,sale", ["column.rrn=ref"], "daily"),
-        ("reference,type", "order-1,sale", [], "replay"),
-        ("rrn,service", "00000004A001,credit", [], "replay"),
+        ("reference,type", "order-1,sale", ["ignore.column=reference"], "replay"),
+        ("rrn,service", "00000004A001,credit", ["ignore.column=rrn"], "replay"),
     ],
 )
 def test_validate_tells_a_daily_file_from_a_replay(validate, header, cells, rules, kind):
@@ -234,11 +228,6 @@ def test_value_rule_applies_to_each_item_of_a_list(tmp_path, cell):
     assert {each.name for each in merchant.contracts} == {"CREDIT", "E_MONEY"}
 
 
-def test_unread_result_of_a_daily_file_may_be_its_response_code(validate):
-    text = "rrn,type,amount,Result\n00000004A001,sale,500,A\n00000004A002,sale,500,R"
-    assert "--map column.response_code=Result" in validate(text)["summary"]["doubts"]["Result"]
-
-
 def test_fees_are_labelled_as_signed(validate):
     validate(f"{DAILY},fee,-9,\n")
     assert (
@@ -250,14 +239,11 @@ def test_saved_rules_are_listed_as_they_were_written():
     assert "value.service.iD=e-money" in kessai("validate", "pos.toml").stdout
 
 
-def test_merchant_file_lists_its_ignored_columns_once(validate):
-    result = validate("merchant,contracts,x,y\nM1,credit,1,2")
-    assert result["warnings"] == ["ignored columns: 'x', 'y'"]
-
-
 def test_summary_numbers_the_columns_that_share_a_heading(validate):
-    summary = validate("time,金額,金額\n0,1,2", "column.amount=金額#2")["summary"]
-    assert (summary["columns"]["amount"], summary["ignored_columns"]) == ("金額#2", ["金額#1"])
+    summary = validate("time,金額,金額\n0,1,2", "column.amount=金額#2", "ignore.column=金額#1")[
+        "summary"
+    ]
+    assert (summary["columns"]["amount"], summary["ruled_columns"]) == ("金額#2", ["金額#1"])
 
 
 def test_readers_without_a_summary_warn_of_the_rows_left_out(tmp_path):
@@ -302,8 +288,6 @@ def test_rules_give_the_order_of_a_date_and_the_zone(validate, time, rule, expec
     [
         ("time,amount\n12/04/2026 10:00,5", "dates=day-first", "dates=day-first"),
         ("time,rate\n1798246800,5\n1798246801,5", "unit.time=s", "unit.time=s"),
-        ("time,amount,TimeZone\n10:00,5,PST", "unit.time=ZONE", "unit.time=-08:00"),
-        ("処理日時,売上時刻,金額\n2:00,10:00,5\n2:00,11:00,5", "売上時刻", "column.time=売上時刻"),
         ("time,amount,service\n0,5,cash\n1,6,cash\n2,7,dcc", "2 rows for 11", "skip.service=cash"),
         ("merchant,contracts,端末\nM1,dcc,V-5\nM2,dcc,J-C6", "model", "ignore.column=端末"),
     ],
@@ -321,20 +305,13 @@ def test_counts_per_five_minutes_become_a_rate(validate):
 @pytest.mark.parametrize(("distinct", "is_terminal"), [(149, True), (150, False)])
 def test_tid_that_never_repeats_is_no_terminal(validate, distinct, is_terminal):
     text = "time,amount,tid\n" + "".join(f"{n},5,X{n % distinct}\n" for n in range(150))
-    assert ("terminal" in validate(text)["summary"]["columns"]) == is_terminal
+    assert ("column 'tid'" not in validate(text)["message"]) == is_terminal
 
 
 def test_draft_keeps_the_given_rules_and_the_result(validate):
     before = validate(EXPORT, "pos.toml")
     assert kessai("validate", "in.csv", "--map=pos.toml", "--write-map=new.toml").exit_code == 0
     assert validate(EXPORT, "new.toml") == before
-
-
-def test_draft_watches_only_the_columns_that_are_not_in_doubt(validate):
-    validate('time,amount,status,x,x,"a""\nb",id\n0,5,E,4111111111111111,,,4111111111111111')
-    done = kessai("validate", "in.csv", "--write-map=new.toml")
-    assert read_mapping(["new.toml"]).watched == ["x#1", "x#2", 'a"\nb']
-    assert "4111" not in done.output + Path("new.toml").read_text(encoding="utf-8")
 
 
 def test_draft_of_a_refused_table_lists_every_column_and_replaces_no_file():

@@ -68,7 +68,7 @@ def write_replay(path, seed, *, is_spoilt):
         rules.append("minus.amount=出金")
     if "取引日時" in rows[0] and rng.random() < 0.3:
         rules.append("unit.time=America/Los_Angeles")
-    write_table(path, rng, rows, "金額", is_spoilt=is_spoilt)
+    rules += write_table(path, rng, rows, "金額", is_spoilt=is_spoilt)
     return read_mapping(rules)
 
 

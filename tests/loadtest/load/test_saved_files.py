@@ -13,6 +13,7 @@ from loadtest.load.mix_file import read_mix
 from loadtest.load.rate_table import load_rate_table
 from loadtest.load.replay.compiler import compile_replay
 from tests.compatibility.command_line import kessai
+from tests.deploy.inputs.unread import ignoring_the_rest
 
 
 @pytest.fixture
@@ -26,7 +27,7 @@ def write(tmp_path):
 
 
 def replay(path):
-    return compile_replay(path, None).summary
+    return ignoring_the_rest(lambda mapping: compile_replay(path, None, mapping=mapping)).summary
 
 
 def amount_of(summary):
@@ -110,6 +111,7 @@ def test_replay_reads_every_supported_time_format(write, text, start, span_s):
     ("text", "message"),
     [
         ("time,amount,id,original / 9:00,45,600,A / 9:01,7,B", "line 2: '45,600' may be one"),
+        ("time,terminal,amount / 9:00,A,1 / 9:01,〃,1", "line 3: terminal: is a ditto mark"),
         ("time,amount,memo / 9:00,7 / 9:01,¥4,560", "line 3: '¥4,560' may be one"),
         ("time,amount,memo / 0,45,600 / 1,7,", "line 2: '45,600' may be one"),
         ("time,amount,id / 0,500,A1 / 1,12,800", "line 3: '12,800' may be one"),
@@ -134,9 +136,6 @@ def test_replay_reads_every_supported_time_format(write, text, start, span_s):
         ("time,金額 / ,千円 / 9:00,70", "line 2: amount: '千円' is not .* a known unit"),
         ("when,amount / 9:00,70", "no time column.* found 'when', 'amount'"),
         ("time,amount,id / 9:00,5,４．９７Ｅ＋１２", "Excel has rounded"),
-        ("time,amount,備考,備考 / 0,5,,4111111111111111", "Luhn check.*delete this column"),
-        ("time,amount,FullPAN / 0,5,4111111111111111", "FullPAN: holds a card number"),
-        ("time,amount,maskedpan / 0,5,4111111111111111", "maskedpan: holds a card number"),
         (
             "time,service,amount / 0,cash,5 / 1,credit,5 / 2,QR,5 / 3,QR,5 / 4,credit,x",
             "line 2: .* 4 rows have errors: unknown service 'QR' in 2, service 'cash' in 1$",
@@ -162,11 +161,6 @@ def test_invalid_replay_file_is_refused_with_the_cause(write, text, message):
         ("time,amount,points / 0,45,600 / 1,7,5", "line 2: read as two cells"),
         ("time,amount,memo / 0,45,600 / 1,3,000", "lines 2, 3: read as two cells"),
         ("time,amount,memo / 9:00,7,a / 9:00,5,b / 9:00,12,個別会計", "line 4: skipped as a total"),
-        ("Day,time,amount / 2026-12-25,9:00,1 / 2026-12-26,9:01,1", "line 3: the ignored column"),
-        ("売上日,時刻,金額 / 26/12/25,9:00,1 / 26/12/26,9:01,1", "line 3: the ignored column"),
-        ("月,日,時刻,金額 / 12,25,9:00,1 / 12,26,9:01,1", "line 3: the ignored column '日'"),
-        ("time,AM/PM,amount / 11:59,AM,1 / 1:00,PM,1", "line 3: the ignored column 'AM/PM'"),
-        ("time,terminal,amount / 9:00,A,1 / 9:01,〃,1", "line 3: terminal: a ditto mark"),
         ("time,amount,store / 0,5,\ufffd", "line 2: U+FFFD"),
         ("time,amount / 9,5 / 10,5", "line 2: the times are read as seconds"),
     ],
@@ -272,9 +266,9 @@ def test_random_sales_export_has_the_same_summary_in_every_file_format(tmp_path)
 
 
 def test_validate_command_prints_a_summary_of_the_traffic_file(write):
-    path = write("売上 / 時刻,金額,店舗 / 9:00:00,70,A / 9:00:00,20,A / 9:01:00,5,A / 合計,95,")
+    path = write("売上 / 時刻,金額,店舗 / 9:00:00,70, / 9:00:00,20, / 9:01:00,5, / 合計,95,")
     [result] = json.loads(kessai("validate", path, "--json").stdout)
-    assert result["warnings"] == ["ignored columns: '店舗'"]
+    assert result["warnings"] == []
     assert [each["line"] for each in result["summary"].pop("first_rows")] == [3, 4, 5]
     assert result["summary"] == {
         "format": "UTF-8 with commas",
@@ -287,7 +281,6 @@ def test_validate_command_prints_a_summary_of_the_traffic_file(write):
         },
         "unread": [],
         "ruled_columns": [],
-        "doubts": {},
         "start": "09:00:00",
         "end": "09:01:00",
         "span_s": 60,

@@ -132,7 +132,6 @@ def test_replay_rows_are_sorted_spread_evenly_and_scaled_by_speed(
 @pytest.mark.parametrize(
     ("row", "message"),
     [
-        ("1,credit,sale,5,,,4111-1111-1111-1111", "card: holds a card number"),
         ("1,credit,sale,4111111111111111", "amount: holds a card number"),
         ("0 4111111111111111,credit,sale,5", "time: expected"),
         ("1,credit,refund,5,,1.23457E+12", "original: Excel has rounded"),
@@ -157,11 +156,10 @@ def test_invalid_replay_row_is_reported_before_any_load_starts(cli_harness, writ
 @pytest.mark.parametrize(
     "heading", ["クレジットカード番号", "ｶｰﾄﾞNo.", "Credit Card", "PAN", "備考2"]
 )
-def test_replay_file_with_a_card_number_is_refused_under_any_likely_heading(write, heading):
-    header = f"time,amount,会員番号,メモ,company,{heading}\n"
-    assert compile_replay(write(f"{header}0,5,,,4111111111111111,****1111"), None).rows == 1
-    with pytest.raises(InputError, match=r"line 2: .*holds a card number"):
-        compile_replay(write(f"{header}0,5,,,,4111111111111111"), None)
+def test_refusal_of_an_unread_column_shows_no_card_number(write, heading):
+    with pytest.raises(InputError, match="needs a rule") as refusal:
+        compile_replay(write(f"time,amount,{heading}\n0,5,4111111111111111"), None)
+    assert "4111" not in str(refusal.value)
 
 
 def test_replay_file_is_refused_if_excel_rounded_its_terminal_ids(write):
@@ -172,11 +170,14 @@ def test_replay_file_is_refused_if_excel_rounded_its_terminal_ids(write):
 @pytest.mark.parametrize("heading", ["時刻", "取引日時", "ＤａｔｅＴｉｍｅ"])
 @pytest.mark.parametrize("times", ["5 10000 235959", "900 930 1730", "0.375 0.5 0.75"])
 def test_a_time_of_day_that_excel_made_a_number_is_not_read_as_seconds(write, heading, times):
-    rows = "".join(f"{each},1,1\n" for each in times.split())
-    for read in (read_rate_table, lambda path: compile_replay(path, None)):
+    rows = "".join(f"{each},1\n" for each in times.split())
+    for name, read in (
+        ("rate", read_rate_table),
+        ("amount", lambda path: compile_replay(path, None)),
+    ):
         with pytest.raises(InputError, match=r"line 2: time: .*name the column 'seconds'"):
-            read(write(f"{heading},amount,rate\n{rows}"))
-        read(write(f"seconds,amount,rate\n{rows}"))
+            read(write(f"{heading},{name}\n{rows}"))
+        read(write(f"seconds,{name}\n{rows}"))
 
 
 def test_replay_prefers_full_timestamps_to_a_separate_date_column(write):
@@ -263,12 +264,13 @@ def test_scaled_rate_table_gets_enough_terminals_for_its_new_peak(write, peak, r
         "validate",
     ],
 )
-def test_every_command_that_reads_a_transaction_file_lists_its_ignored_columns(
+def test_every_command_that_reads_a_transaction_file_refuses_an_unread_column(
     cli_harness, write, command
 ):
     path = write("time,amount,支払方法\n0,5,一括")
     done = CliRunner().invoke(main, [*command.format(cli_harness.topology).split(), str(path)])
-    assert "in.csv: ignored columns: '支払方法'" in done.stderr
+    assert done.exit_code != 0
+    assert "needs a rule for the column '支払方法'" in done.output
 
 
 @pytest.mark.soak
