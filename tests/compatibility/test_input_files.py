@@ -31,6 +31,8 @@ def differences(old, new, path=""):
 def test_input_files_of_a_release_keep_their_results(release, tmp_path):
     released = json.loads((unpack(release, "inputs", tmp_path) / RESULTS).read_text())
     assert released
+    for result in released.values():
+        result.pop("doubts", None)  # a table with a doubtful column is now refused
     for path in [*tmp_path.glob("catalogue-*.toml"), *tmp_path.glob("*-drill.toml")]:
         path.write_text(DELETED_KEYS.sub("", path.read_text("utf-8")), "utf-8")
     found = differences(released, {name: read_input(tmp_path / name) for name in released})
