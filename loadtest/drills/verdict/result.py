@@ -42,7 +42,7 @@ from loadtest.load.replay.compiler import Totals
 from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.claims import Claim, Scope, list_claims
 from loadtest.verdicts.decide import rule
-from loadtest.verdicts.metrics import error_percent
+from loadtest.verdicts.metrics import Metric, error_percent
 from loadtest.verdicts.peak import LoadPeak
 from loadtest.verdicts.request_figures import (
     ByType,
@@ -128,7 +128,13 @@ class RunResult:
     @property
     def checks(self) -> tuple[Check, ...]:
         """The checks in a load test's JSON and JUnit file, with the remedy for a delay."""
-        checks = tuple(map(display, self.measured_checks))
+        if not self.measured_checks:  # evidence before format 6 has only their texts
+            rulings = {True: Ruling.PASS, False: Ruling.FAIL, None: Ruling.INCONCLUSIVE}
+            return tuple(Check(rulings[row.good], f"{row.what}: {row.value}") for row in self.rows)
+        measured = (
+            each for each in self.measured_checks if each.metric is not Metric.OUTSIDE_LIMIT
+        )
+        checks = tuple(map(display, measured))
         if self.limited_by and self.ruling is Ruling.INCONCLUSIVE:
             remedy = describe_source(self.limited_by, self.usage)
             checks += (Check(Ruling.INCONCLUSIVE, f"limit of the run: {remedy}"),)

@@ -9,6 +9,8 @@ from dataclasses import replace
 
 import pytest
 
+from loadtest.drills.verdict import record
+from loadtest.drills.verdict.result import to_load_document
 from loadtest.drills.verdict.verify import verify
 from loadtest.evidence import bundle
 from loadtest.own_system.books import later_listing
@@ -82,7 +84,17 @@ def test_report_opens_earlier_evidence_with_its_sealed_verdict(corpus, tmp_path,
     folders = [corpus / "8/own-outage", corpus / name] if is_listing else [corpus / name]
     done = kessai("report", *map(str, folders), "--out", str(tmp_path / "report.html"))
     assert (done.exit_code, done.stderr) == (0, "")
-    assert RULINGS[name].upper() in (tmp_path / "report.html").read_text()
+    assert f'"ruling": "{RULINGS[name]}"' in (tmp_path / "report.json").read_text()
+
+
+@pytest.mark.parametrize("name", ["5/load-baseline", "5/load-crowded", "6/load-delayed"])
+def test_report_of_an_earlier_load_test_has_each_sealed_check_once(corpus, name):
+    def list_rulings(checks):
+        return [(each["text"].partition(": ")[0], each["ruling"]) for each in checks]
+
+    sealed = json.loads((corpus / name / "verdict.json").read_text())["checks"]
+    reported = to_load_document(record.read_verdict(corpus / name))["checks"]
+    assert list_rulings(reported) == list_rulings(sealed)
 
 
 def test_changed_file_of_earlier_evidence_is_found(corpus, tmp_path):
