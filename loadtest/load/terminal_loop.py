@@ -70,7 +70,7 @@ def reversal_after(call: RecordedCall, traffic: TrafficGenerator) -> Request | N
         traffic.record_decline(call.request)
     elif call.last is not None and call.last.result is Result.OK:
         traffic.record_approval(call.request)
-    elif call.last is not None and is_in_window(call.last):
+    elif call.last is not None and call.request.key and is_in_window(call.last):
         traffic.record_stop(call.request)
     return traffic.take_back(call.request) if call.needs_reversal else None
 
