@@ -12,9 +12,9 @@ which the run's own rows no longer change.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 import random
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 

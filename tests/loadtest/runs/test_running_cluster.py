@@ -125,7 +125,9 @@ def test_run_whose_start_was_pruned_from_the_log_is_checked_with_the_rest(tmp_pa
     with started(tmp_path, replace(topology, limits=limits)) as cluster:
         start = collect.attach(cluster)
         with other_traffic(cluster.topology, tmp_path):
-            until(lambda: all(e and e.prune_index > start.index for e in cluster.statuses().values()))
+            until(
+                lambda: all(e and e.prune_index > start.index for e in cluster.statuses().values())
+            )
             evidence = load_and_gather(cluster, tmp_path / "run", start)
     assert all(each.meta.prune_index > start.index and each.entries for each in evidence.ledgers)
 
