@@ -9,14 +9,13 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Final, TypeVar
 
-from deploy.bilingual import BilingualText, same
+from deploy.bilingual import same
 from deploy.clusters.interface import SITE
 from deploy.local.open import Kind
 from deploy.operations.outage_model import OutageAccount
 from deploy.topology import Topology
 from loadtest.checkers import Harm, count_harm
 from loadtest.client.history import SETTLED, History, Result
-from loadtest.drills.definition.drill import Drill
 from loadtest.drills.verdict.measurement import find_conditions
 from loadtest.drills.verdict.outages import measure_outages
 from loadtest.drills.verdict.record import DrillEvidence
@@ -55,8 +54,7 @@ from loadtest.reports.model import (
 )
 from loadtest.reports.rehearsal import rule_operations
 from loadtest.reports.usage_plot import plot_usage
-from loadtest.reports.verdict_text import describe_verdict
-from loadtest.reports.words import filled
+from loadtest.reports.verdict_text import describe_title, describe_verdict
 from loadtest.verdicts.text import FOLLOW_UP_HARMS, count_other_harms
 
 _Interval = TypeVar("_Interval", Span, LeaderTerm)
@@ -196,7 +194,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     return replace(
         report,
         outage_account=_build_account(evidence),
-        title=_title(drill),
+        title=describe_title(drill),
         about=drill.about,
         sentence=describe_verdict(verdict, is_sampled=bool(evidence.history.generator)),
         reason=verdict.reason or "; ".join(filter(None, (summary.broken, summary.unplayed))),
@@ -258,12 +256,6 @@ def report_result(
         claims=result.claims,
         outage_account=result.outage_account,
     )
-
-
-def _title(drill: Drill) -> BilingualText:
-    """Return a drill's title, with the size of its preloaded ledger if it had one."""
-    suffix = filled("preloaded", drill.settled) if drill.settled else same("")
-    return BilingualText(drill.title + suffix.en, drill.title_ja + suffix.ja)
 
 
 def _shown_rows(verdict: RunResult) -> Iterator[Row]:

@@ -8,6 +8,7 @@ from operator import attrgetter
 
 from deploy.bilingual import BilingualText, same
 from loadtest.checkers import Harm, Verdict
+from loadtest.drills.definition.drill import Drill
 from loadtest.drills.verdict.capacity import is_of_state
 from loadtest.drills.verdict.result import RunResult
 from loadtest.evidence.operations import State
@@ -205,3 +206,9 @@ def _inconclusive_reason(verdict: RunResult) -> str:
     )
     nothing = "no ledger was checked" if verdict.figures else "no load was measured"
     return verdict.reason or verdict.course.unplayed or next(unknown, nothing)
+
+
+def describe_title(drill: Drill) -> BilingualText:
+    """Return a drill's title, with the size of its preloaded ledger if it had one."""
+    suffix = filled("preloaded", drill.settled) if drill.settled else same("")
+    return BilingualText(drill.title + suffix.en, drill.title_ja + suffix.ja)

@@ -87,7 +87,7 @@ class FakeDrillRunner:
         self, drill: Any, topology: Any, root: Path, options: RunOptions, reporter: ProgressReporter
     ) -> DrillResult:
         self.traffic, self.load = options.traffic, drill.load
-        self.steps = drill.steps
+        self.steps, self.base_rate = drill.steps, drill.base_rate
         self.seeds.append(options.seed)
         reporter.log("-- kill a1 (leader)")
         reporter.progress(SECOND)
@@ -140,7 +140,9 @@ def test_demo_ends_with_its_figures_the_next_command_and_a_conclusion(sample_run
     assert "-- kill a1" in progress
     assert re.match(r" The longest downtime was 1\.\d\d s", conclusion)
     assert re.search(r"^  lost payments \(RPO\) +0$", progress, re.MULTILINE)
-    assert progress.endswith("kessai report latest\n")
+    *_, command, outage = progress.splitlines()
+    assert command.endswith("kessai report latest")
+    assert "a2 took over from a1" in outage
 
 
 @pytest.mark.parametrize("ruling", Ruling)
@@ -288,7 +290,7 @@ def test_drill_runs_at_a_light_rate_unless_the_user_sets_one(fake_runner, option
 def test_capacity_command_does_not_require_the_load_to_reach_the_peak_rate(fake_runner, tmp_path):
     """`kessai capacity --peak` does not make the peak a request rate that its drill must reach."""
     CliRunner().invoke(main, ["capacity", "--peak", "9000", "--out", str(tmp_path / "c.html")])
-    assert fake_runner.load.rate == 50
+    assert (fake_runner.load.rate, fake_runner.base_rate) == (9000, 50)
 
 
 @pytest.mark.parametrize(("topology", "states"), [("one-site-3node", 2), ("renewed-3node", 3)])

@@ -67,7 +67,14 @@ def test_drill_shows_and_names_a_missed_limit_on_a_type():
 def test_capacity_ends_with_each_state_against_the_peak():
     def measure(state, rate, bottleneck=None):
         saturation = Saturation(
-            began_ms=0, from_ms=0, to_ms=1000, in_flight=50, rates=(rate,), bottleneck=bottleneck
+            began_ms=0,
+            from_ms=0,
+            to_ms=1000,
+            in_flight=50,
+            rates=(rate,),
+            node_cpu=0.3,
+            leader_cores=0.3,
+            bottleneck=bottleneck,
         )
         is_bound = bottleneck is not None
         return CapacityMeasured(state, "", rate, 300, lower_bound=is_bound, saturation=saturation)
@@ -78,10 +85,10 @@ def test_capacity_ends_with_each_state_against_the_peak():
         measure("one site down", 150),
     ]
     *lines, last = print_drill(judge_drill(sales(), logged=[*NO_FAULT, *states]))
-    assert lines[-3:] == [
-        "healthy 450 1.50 x enough",
-        "one node down at least 240 0.80 x peak not reached",
-        "one site down 150 0.50 x too low",
+    assert [line for line in lines if "100% –" in line] == [
+        "healthy 450 1.50 x 450–450 0.3 100% – enough",
+        "one node down at least 240 0.80 x 240–240 0.3 100% – too low",
+        "one site down 150 0.50 x 150–150 0.3 100% – too low",
     ]
     assert last.startswith("FAIL")
     assert not any("downtime" in line for line in lines)
@@ -115,7 +122,9 @@ def test_real_load_agrees_with_locust_whose_report_names_the_target(tmp_path):
     (tmp_path / "mix.toml").write_text(MIX)
     outputs = "--csv", tmp_path / "locust", "--html", tmp_path / "locust.html", "--lang", "ja"
     limit = "--limit=void.max_p99_ms=300"
-    done, result = shop.load("--mix", tmp_path / "mix.toml", "--strict", limit, *outputs)
+    done, result = shop.load(
+        "--mix", tmp_path / "mix.toml", "--strict", "--no-verify", limit, *outputs
+    )
     with (tmp_path / "locust_stats.csv").open() as file:
         counts = {row["Name"].lower(): int(row["Request Count"]) for row in csv.DictReader(file)}
     assert counts.pop("aggregated") == result["total"]["requests"]

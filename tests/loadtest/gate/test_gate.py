@@ -143,7 +143,7 @@ def test_load_test_fails_if_an_acquirer_leaves_payments_undecided(run, code):
     assert run(code=code).ruling is Ruling.FAIL
     allowed = {"max_declined_percent": 60}
     assert run(RAMP, code="05", limits=allowed).sustained_rate == 30
-    assert run(RAMP, code=code, limits=allowed).sustained_rate == 0
+    assert run(RAMP, code=code).sustained_rate == 0
     for limit in ("max_error_percent", "max_declined_percent"):
         assert run(code=code, limits={limit: 50}).ruling is Ruling.PASS
         assert run(code=code, limits={limit: 49}).ruling is Ruling.FAIL

@@ -172,7 +172,8 @@ def test_last_line_names_the_limit_of_a_ramp_that_reached_its_minimum_rate(run):
     *rows, last = load_verdict_lines(result)
     assert re.fullmatch(r"  highest sustained rate .*\)", rows[0])
     assert re.fullmatch("  downtime .* inconclusive", rows[1])
-    assert f"{REMEDIES[Limit.GENERATOR][0]}. {result.advice}".lower() in last.lower()
+    assert REMEDIES[Limit.GENERATOR][0].lower() in last.lower()
+    assert result.advice.lower() in last.lower()
     assert "--processes" in result.advice
 
 

@@ -48,14 +48,14 @@ def test_counters_agree_with_this_processs_own_clock():
 
 @pytest.mark.soak(ci=True)
 def test_busy_generator_is_recorded_in_the_evidence(tmp_path):
-    samples = []
+    path = tmp_path / MACHINE_HISTORY
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
         try:
-            with sampling_machine(tmp_path, None, lambda: [busy.pid], samples.append):
-                until(lambda: samples)
+            with sampling_machine(tmp_path, None, lambda: [busy.pid]):
+                until(lambda: history_file.read([path]).machine)
         finally:
             busy.kill()
-    assert history_file.read([tmp_path / MACHINE_HISTORY]).machine == tuple(samples)
+    samples = history_file.read([path]).machine
     assert samples[0].generator_cores > 0
     assert samples[0].cores == pytest.approx(len(os.sched_getaffinity(0)))
 

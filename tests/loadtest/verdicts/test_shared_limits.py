@@ -173,4 +173,4 @@ def test_own_system_with_stray_errors_passes_only_if_they_are_allowed(tmp_path, 
     thresholds = msgspec.structs.asdict(load_own_drill(tmp_path, limit).thresholds)
     del thresholds["longest_gap_ms"]
     system = Simulated(lambda attempt: attempt.luck < 0.04, "give up", hold_s=2)
-    assert system.verdict(5, 10, **thresholds).ruling is ruling
+    assert system.verdict(5, **thresholds).ruling is ruling
