@@ -47,6 +47,7 @@ def test_requests_and_errors_by_type_equal_the_reports(tmp_path, seed):
     metrics.finish()
     errors = add_up(metrics, "requests_total", result="refused")
     errors += add_up(metrics, "requests_total", result="timed_out")
+    errors += add_up(metrics, "requests_total", result="declined")
     assert add_up(metrics, "requests_total") == {n: row.requests for n, row in by_type.items()}
     assert errors == {name: row.errors for name, row in by_type.items() if row.errors}
 

@@ -169,7 +169,8 @@ def test_scenario_that_cannot_be_loaded_sends_nothing(run, cli_harness, source, 
 def test_same_seed_repeats_a_scenario_and_a_baseline_needs_the_same_one(run, cli_harness):
     source = f"{HEAD}        import random; self.pay(Service.CREDIT, amount=random.randint(1, 999))"
     baseline = "--baseline=" + json.loads(run(source).stdout)["evidence"]
-    assert run(source, baseline, "--max-regression-percent=100000").returncode == 0
+    compared = json.loads(run(source, baseline, "--max-regression-percent=100000").stdout)
+    assert (compared["ruling"], "too short" in compared["reason"]) == ("inconclusive", True)
     first, second = (
         sorted(each.request.amount_minor for each in history.intents)
         for history in cli_harness.histories()
