@@ -205,17 +205,19 @@ class LoadControl:
         if self._downtime_limit_ms is None or not self._has_active_fault():
             return
         calm_ms = _TO_SHOW_MS if self.find_partial_outage_ms else 0.0
-        troubled_ms = self._fault_ms
+        troubled_ms, earlier_ms = self._fault_ms, math.inf
         while True:
             since_ms, now_ms = self._find_outage_ms(), self._clock.now_ms()
-            if since_ms is None:
+            # Slow replies that are still in flight look like an outage whose start keeps moving.
+            if since_ms is None or since_ms > earlier_ms:
                 if now_ms >= troubled_ms + calm_ms:
                     return
             elif now_ms > since_ms + self._downtime_limit_ms + _PAST_LIMIT_MS:
                 self._log.note("payments have not resumed within the downtime limit")
                 return
-            else:
+            elif earlier_ms < math.inf:
                 troubled_ms = now_ms
+            earlier_ms = math.inf if since_ms is None else since_ms
             self.next_second()
 
     def _has_active_fault(self) -> bool:
