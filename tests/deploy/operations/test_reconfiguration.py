@@ -58,7 +58,7 @@ ROLL = "restart a2, restart a3, restart a1"
     ("new", "down", "steps"),
     [
         (topology(), "", ""),
-        (topology(without_acquirer=("DCC",)), "", "configure"),
+        (topology(rtt_ms=5.0), "", "configure"),
         (topology(copies_min=1), "a2 a3", "set-copies-min, configure"),
         (topology("a1 a2 a3'", copies_min=1), "", "set-copies-min, stop a3, configure, start a3"),
         (topology("a1 a2 a3 a4", copies_min=3), "", f"configure, {ROLL}, start a4, set-copies-min"),

@@ -194,6 +194,7 @@ def test_operator_resumes_a_site_only_if_the_other_is_off_and_has_not_taken_over
     monkeypatch, off, last_site, policy, resumes
 ):
     cluster, log = FakeCluster(None, topology=RENEWED), EventLog()
+    cluster.up = RENEWED.programs
     cluster.kill(off)
     monkeypatch.setattr(cluster, "view", lambda: Mock(waiting_site="b"))
     monkeypatch.setattr(operators, "resume_site", resume_site := Mock())
