@@ -15,7 +15,7 @@ from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.reconfiguration.plan import Action, Plan, Step
 from deploy.operations.reconfiguration.runner import Reconfiguration, make_plan
 from deploy.operations.reconfiguration.steps import StepRunner
-from deploy.topology import EtcdMember, Host, Node, Site, Topology
+from deploy.topology import EtcdMember, Host, Node, Operators, Site, Topology
 from loadtest.drills.attached.lock import DrillLock
 from node.ledger.commands import POLICY_FORMAT
 from node.settings import Limits, Postgres
@@ -58,7 +58,7 @@ ROLL = "restart a2, restart a3, restart a1"
     ("new", "down", "steps"),
     [
         (topology(), "", ""),
-        (topology(rtt_ms=5.0), "", "configure"),
+        (topology(operators=Operators(decide_s=5.0)), "", "configure"),
         (topology(copies_min=1), "a2 a3", "set-copies-min, configure"),
         (topology("a1 a2 a3'", copies_min=1), "", "set-copies-min, stop a3, configure, start a3"),
         (topology("a1 a2 a3 a4", copies_min=3), "", f"configure, {ROLL}, start a4, set-copies-min"),
