@@ -38,11 +38,11 @@ WRITERS = {
     "capacity --out": ("--peak 5", "capacity.html capacity.json"),
     "certificates create --folder": (f"{CLUSTER} --folder pki", "pki/gateway/certificate.pem"),
     "certificates issue --folder": (
-        f"gateway {CLUSTER} --folder pki",
-        "pki/gateway/certificate.pem",
+        f"gateway/east {CLUSTER} --folder pki",
+        "pki/gateway/east/certificate.pem",
     ),
     "certificates renew --folder": (f"{CLUSTER} --folder pki", "pki/gateway/certificate.pem"),
-    "certificates revoke --folder": (f"gateway {CLUSTER} --folder pki", "pki/revoked.json"),
+    "certificates revoke --folder": (f"gateway/east {CLUSTER} --folder pki", "pki/revoked.json"),
     "compare --out": ("--out both.html", "both.html both.json"),
     "cutover rehearse --junit": ("--junit out.xml", "out.xml"),
     "database dump file": ("ledger.dump -t postgres.toml", "ledger.dump"),
@@ -50,8 +50,8 @@ WRITERS = {
     "drill random --out": ("--dry-run --out day.toml", "day.toml"),
     "drill run --junit": ("leader-crash --junit out.xml", "out.xml"),
     "incident collect --out": (f"{CLUSTER} --out night.tar.gz", "night.tar.gz night.html"),
-    "load --csv": (f"{CLUSTER} --csv run", LOCUST_TABLES),
-    "load --html": (f"{CLUSTER} --html run.html", "run.html"),
+    "load --csv": (f"--csv run {CLUSTER}", LOCUST_TABLES),
+    "load --html": (f"--html run.html {CLUSTER}", "run.html"),
     "load --junit": (f"{CLUSTER} --junit out.xml", "out.xml"),
     "monitoring --out": (
         f"{CLUSTER} --out .",
@@ -73,12 +73,13 @@ READ_OPTIONS = {
     *("--assumptions", "--baseline", "--bundle", "--certificate", "--data", "--from", "--identity"),
     *("--map", "--merchants", "--mix", "--previous", "--rate-table", "--replay", "--results"),
     *("--scenario", "--secrets", "--servers-from", "--system", "--to", "--topology", "--windows"),
+    "--scale-out",  # not a path
     "--scratch",  # only a new temporary folder is made in it
 }
 READERS = {
     *("acquirer reconcile file", "availability file", "certificates check --folder"),
     *("incident scan path", "merchants apply file", "notices list --state", "notices serve file"),
-    *("validate files", "window apply file"),
+    *("validate files", "verify folder", "window apply file"),
 }
 
 
