@@ -99,6 +99,7 @@ def in_own_folder(tmp_path, monkeypatch):
     """Work beside topologies of clusters that do not exist, so that no real one is reached."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("deploy.cli.options.CLUSTERS", tmp_path / "clusters")
+    monkeypatch.setattr("deploy.local.started.is_down", lambda *_: False)  # to reach the guard
     for name, built_in in (("own", "one-site-3node"), ("acquirers", "renewed-acquirers")):
         text = (PROJECT / f"deploy/topologies/{built_in}.toml").read_text()
         text = re.sub(r"(?m)^cluster = .*", 'cluster = "output-files"', text)
