@@ -50,8 +50,8 @@ def sort_waits(
 def ends_in_outage(payments: Sequence[Payment | PaymentRow], stopped_ms: float) -> bool:
     """Whether the last payments of a run failed, and the cluster was not seen to recover.
 
-    A healthy run can end with a refusal by chance, so refusals count only if there are more in a
-    row than the run's refusal rate explains.
+    A healthy run can end with a refusal or a reversed payment by chance, so these count only if
+    there are more in a row than the run's rate of them explains.
     """
     return examine_end(payments, stopped_ms)[0]
 
@@ -98,7 +98,7 @@ def examine_end(payments: Sequence[Payment | PaymentRow], stopped_ms: float) -> 
                 ended_ms = max(ended_ms, each.ended_ms)
         elif each.due_ms >= last_due_ms:
             failed += 1
-            refused += each.result is Result.REFUSED
+            refused += each.result in (Result.REFUSED, Result.REVERSED)
     if ended_ms > stopped_ms + SLOW_MS:
         return False, ended_ms
     usual_share = max(MAX_ERROR_PERCENT / 100, 1 - completed / (len(payments) - failed))

@@ -126,3 +126,12 @@ def test_run_that_ends_in_an_outage_fails_although_its_errors_are_allowed():
     assert judge_checked_load(sales(range(50, 55), **REFUSED), limit).ruling is Ruling.PASS
     result = judge_checked_load(sales(range(95, 100), **REFUSED), limit)
     assert list_misses(result) == [(Metric.FINAL_OUTAGES, "")]
+
+
+@pytest.mark.parametrize(("last", "is_outage"), [(1, False), (5, True)])
+def test_last_payments_that_were_reversed_are_an_outage_unless_chance_explains_them(
+    last, is_outage
+):
+    requests = sales(range(100 - last, 100), result=Result.REVERSED)
+    misses = list_misses(judge_drill(requests, "failed = 5"))
+    assert misses == ([(Metric.FINAL_OUTAGES, "")] if is_outage else [])
