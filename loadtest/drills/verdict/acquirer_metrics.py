@@ -164,10 +164,12 @@ def list_provoked_periods(
     if counts_failover:
         names = {each.name for each in acquirers}
         stress += [(start, math.inf) for target, (start, _) in faults if target not in names]
-    return {
-        each.name: stress + [period for target, period in faults if target == each.name]
-        for each in acquirers
-    }
+    return {each.name: stress + list_own_faults(events, each.name) for each in acquirers}
+
+
+def list_own_faults(events: Sequence[AnyEvent], acquirer: str) -> list[_Period]:
+    """Return when a drill's faults on the acquirer itself were active."""
+    return [period for target, period in _fault_periods(events) if target == acquirer]
 
 
 def overlaps(sent_ms: float, heard_ms: float, faults: Sequence[_Period]) -> bool:

@@ -13,7 +13,11 @@ from typing import Final
 from loadtest.client.history import History, Intent, Result, ResultRecord, with_results
 from loadtest.client.services import OFFERED, label
 from loadtest.drills.definition.thresholds import Thresholds
-from loadtest.drills.verdict.acquirer_metrics import list_provoked_periods, overlaps
+from loadtest.drills.verdict.acquirer_metrics import (
+    list_own_faults,
+    list_provoked_periods,
+    overlaps,
+)
 from loadtest.evidence.books import AcquirerBooks, responsible_acquirer
 from loadtest.evidence.events import AnyEvent
 from loadtest.evidence.metrics import RESTRICTED
@@ -37,6 +41,7 @@ def with_intentions(
     limited_types = [name for name, limits in by_type.items() if "max_declined_percent" in limits]
     counts_failover = thresholds.failover_declines is not None
     provoked = list_provoked_periods(acquirers, events, counts_failover=counts_failover)
+    own_faults = {each.name: list_own_faults(events, each.name) for each in acquirers}
     declining = _list_declining_as_planned(history, acquirers)
     if not any(
         (may_stop_services, has_decline_limit, limited_types, declining, *provoked.values())
@@ -51,7 +56,9 @@ def with_intentions(
         if is_undecided(last):
             is_provoked = overlaps(intent.written_ms, last.heard_ms, provoked.get(acquirer, ()))
             return is_provoked or (may_decline and thresholds.undecided_percent is None)
-        return may_decline or acquirer in declining
+        # An acquirer in its daily cutover declines with a code of its own.
+        is_faulty = overlaps(intent.written_ms, last.heard_ms, own_faults.get(acquirer, ()))
+        return may_decline or is_faulty or acquirer in declining
 
     return with_results(history, history.heard, allows=allows)
 

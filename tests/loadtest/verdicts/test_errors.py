@@ -5,12 +5,16 @@ from dataclasses import replace
 import pytest
 
 from loadtest.client.history import Result, Unsent, gathered
-from loadtest.client.services import DECLINE_MEMO
+from loadtest.client.services import DECLINE_MEMO, Service
 from loadtest.drills.definition.thresholds import Thresholds
+from loadtest.drills.verdict.intentions import with_intentions
 from loadtest.evidence.books import AcquirerBooks
+from loadtest.evidence.events import Injected
+from loadtest.evidence.metrics import tally
 from loadtest.evidence.outcomes import ErrorKind
 from loadtest.evidence.ruling import Ruling
 from loadtest.verdicts.metrics import Metric
+from tests.loadtest.drills.test_acquirer_metrics import evidence_of
 from tests.loadtest.invented_runs import (
     judge_checked_load,
     judge_drill,
@@ -135,3 +139,11 @@ def test_last_payments_that_were_reversed_are_an_outage_unless_chance_explains_t
     requests = sales(range(100 - last, 100), result=Result.REVERSED)
     misses = list_misses(judge_drill(requests, "failed = 5"))
     assert misses == ([(Metric.FINAL_OUTAGES, "")] if is_outage else [])
+
+
+@pytest.mark.parametrize(("target", "errors"), [("cards", 1), ("a1", 2)])
+def test_decline_with_any_code_is_provoked_only_by_a_fault_on_its_own_acquirer(target, errors):
+    evidence = evidence_of(*((Service.CREDIT, ms, ms + 5, "90") for ms in (5_000, 11_000)))
+    logged = [Injected(0, "acquirer-cutover", (target,), at_ms=10_000)]
+    history = with_intentions(evidence.history, Thresholds(), logged, evidence.acquirers)
+    assert sum(tally(history).error_counts.values()) == errors
