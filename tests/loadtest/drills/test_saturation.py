@@ -74,7 +74,9 @@ class ModelCluster(FakeCluster):
         undecided = int(max(0, rate - self.max_decided))
         served = rate - undecided
         self.load.record_progress(
-            Progress(0, served, latency_ms, latency_ms, 0, 0, 3, 0, 0, undecided, overdue)
+            Progress(
+                0, served, latency_ms, latency_ms, 0, 0, 3, undecided=undecided, overdue=overdue
+            )
         )
 
     def measure(self, node_cpu=None, limits_ms=None):
