@@ -42,7 +42,17 @@ class _Kind(msgspec.Struct):
 
 def create_header(node: str, cluster_id: str, index: int) -> Meta:
     """Return the first line of a run's export, for a ledger without a log."""
-    return Meta(FORMAT, node, "", cluster_id, index, 0, "", index, is_read_by_key=True)
+    return Meta(
+        format=FORMAT,
+        node=node,
+        disk_id="",
+        cluster_id=cluster_id,
+        index=index,
+        epoch=0,
+        chain_hash="",
+        prune_index=index,
+        is_read_by_key=True,
+    )
 
 
 def export_rows(
