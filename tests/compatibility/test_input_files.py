@@ -11,7 +11,7 @@ from tests.compatibility.releases import FOLDER, unpack
 # docs/upgrading/from-0.9.0.md tells users to delete these keys, and names the changed defaults.
 DELETED_KEYS = re.compile(r"(, |^)(scale|failover|headroom|min_rate) = \w+|min_rate = \d+", re.M)
 INTENDED = re.compile(
-    r"/(scale|failover|headroom|min_rate): was \S+, is missing$"
+    r"/(scale|failover|headroom|min_rate|wait_for_other_site): was \S+, is missing$"
     r"|/load/rate: was (300|150)(\.0)?, is 50\.0$|/refused_percent: was 1\.0, is None$"
 )
 
