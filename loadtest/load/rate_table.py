@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
+import unicodedata
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -47,7 +48,8 @@ RATE: Final = Column(
     numeric=True,
 )
 _NAMES_A_RATE: Final = re.compile(
-    r"rate|[trq]ps|throughput|^value|(/|per)(s(ec(ond)?)?(?![a-z])|秒)|レート|秒間|毎秒"
+    r"rate|[trq]ps|throughput|^[\W_]*value|レート|秒間|毎秒"
+    r"|(/|per)[-_\s]*(second|(s|secs?)(?![a-z])|秒)"
 )
 """Part of a heading whose numbers are per second unless it says otherwise."""
 _NAMES_A_COUNT: Final = re.compile(r"count|requests|transactions|payments|sales|件|数")
@@ -149,7 +151,7 @@ def _read_steps(table: CsvTable, reader: TimeReader) -> tuple[list[float], list[
 
 def _require_period(table: CsvTable, step_s: float) -> None:
     """Raise `InputError` unless the numbers of rows that are `step_s` apart have a known period."""
-    if table.units["rate"] or step_s == 1 or _NAMES_A_RATE.search(table.heading("rate")):
+    if table.units["rate"] or step_s == 1 or _names_a_rate(table):
         return
     units = (unit for unit, period_s in _UNITS_S.items() if period_s == step_s)
     unit = next((each for each in units if each.startswith("req/")), "req/PERIOD")
@@ -160,10 +162,16 @@ def _require_period(table: CsvTable, step_s: float) -> None:
     )
 
 
+def _names_a_rate(table: CsvTable) -> bool:
+    # Not the folded heading: only the gaps between words tell `req/s max` from `req/store`.
+    heading = unicodedata.normalize("NFKC", table.headings[table.found["rate"]]).casefold()
+    return bool(_NAMES_A_RATE.search(heading))
+
+
 def _has_counts(table: CsvTable) -> bool:
     """Whether the heading names a number of requests, and not a rate that lasts."""
     heading = table.heading("rate")
-    is_rate = _NAMES_A_RATE.search(heading) or _NAMES_A_PERIOD.search(heading)
+    is_rate = _names_a_rate(table) or _NAMES_A_PERIOD.search(heading)
     return bool(_NAMES_A_COUNT.search(heading)) and not is_rate
 
 
