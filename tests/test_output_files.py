@@ -15,6 +15,7 @@ import click
 import pytest
 
 from deploy import own_files
+from deploy.cli.json_output import print_result
 from deploy.inputs.values import InputError
 from deploy.monitoring import config as monitoring
 from deploy.state import PROJECT
@@ -213,10 +214,22 @@ def test_output_that_is_also_the_standard_output_is_refused_in_json():
     assert "standard output" in json.loads(Path("dashboard.json").read_text())["error"]["message"]
 
 
-def test_failure_after_the_result_adds_no_second_document():
+def test_failure_before_the_result_is_the_only_document():
     Path("day.csv").write_text(DAY)
     result = kessai("validate", "day.csv", "--write-map", "missing/map.toml", "--json")
     assert (result.exit_code, "missing/map.toml" in result.stderr) == (1, True)
+    assert "missing/map.toml" in json.loads(result.stdout)["error"]["message"]
+
+
+def test_failure_after_the_result_adds_no_second_document(monkeypatch):
+    def print_and_fail(*arguments):
+        print_result(*arguments)
+        raise click.ClickException("a late failure")
+
+    monkeypatch.setattr("loadtest.cli.validate.command.print_result", print_and_fail)
+    Path("day.csv").write_text(DAY)
+    result = kessai("validate", "day.csv", "--json")
+    assert (result.exit_code, "a late failure" in result.stderr) == (1, True)
     assert json.loads(result.stdout)[0]["file"] == "day.csv"
 
 
