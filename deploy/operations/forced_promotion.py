@@ -270,9 +270,16 @@ class Promotion:
         Raises `SwitchRefused` or `EtcdRequestError`.
         """
         check_site(self.topology, self.to)
-        configuration = check_loss(cluster_status.read(self.topology).configuration, self.to)
+        records = cluster_status.read(self.topology)
+        configuration = check_loss(records.configuration, self.to)
         old = configuration.active_site
-        keep_index, lost_entries = self._preview(configuration)
+        statuses = cluster_status.poll_nodes(self.topology.control_endpoints, 1.0)
+        if cluster_status.ClusterStatus(self.topology, statuses, records).waiting_site == self.to:
+            raise SwitchRefused(
+                f"site {self.to} has restarted and waits for site {old}, so it would not serve: "
+                "run `kessai site resume` first. No data was discarded"
+            )
+        keep_index, lost_entries = self._preview(configuration, statuses)
         if warning := reference_warning(configuration, lost_entries):
             self.report(warning)
         question = "This data will be lost permanently. Type the name of the site that takes over"
@@ -315,14 +322,15 @@ class Promotion:
             ),
         )
 
-    def _preview(self, configuration: Configuration) -> tuple[int, int]:
+    def _preview(
+        self, configuration: Configuration, statuses: cluster_status.Statuses
+    ) -> tuple[int, int]:
         """Print the payments that a forced failover would lose, as far as the old site responds.
 
         Returns the index up to which nothing is lost, and the number of log entries after it, which
         is 0 if it is unknown.
         """
         old = configuration.active_site
-        statuses = cluster_status.poll_nodes(self.topology.control_endpoints, 1.0)
         old_nodes = [each for each in statuses.values() if each and each.site == old]
         new_nodes = [
             each

@@ -135,6 +135,13 @@ def await_state(cluster, reached):
     return until(poll, f"the cluster in {cluster.root} is in the expected state")
 
 
+def resume_site(checkout, cluster, site, *, other):
+    """End the wait of a site that has restarted while the `other` is down."""
+    await_state(cluster, lambda sight: sight.waiting_site == site)
+    checkout.shell(f"./kessai site resume --confirm {other}")
+    await_state(cluster, lambda sight: not sight.waiting_site)
+
+
 def prevent_unplanned_failovers(root):
     """Relaxes a checkout's topologies, so that a busy machine causes no failover."""
     for path in (root / "deploy/topologies").glob("*.toml"):

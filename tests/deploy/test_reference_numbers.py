@@ -16,6 +16,7 @@ from tests.deploy.runbooks import (
     await_healthy,
     await_state,
     prevent_unplanned_failovers,
+    resume_site,
 )
 from tests.deploy.small import leading
 from tests.postgres_server import PostgresServer
@@ -55,6 +56,7 @@ def force_failover(checkout, cluster, pay, old, new):
     pay(cluster)
     cluster.kill(nodes[old])
     cluster.start(nodes[new])
+    resume_site(checkout, cluster, new, other=old)
     switch = f"./kessai site switch --to {new} --allow-data-loss --confirm {new}"
     assert "may get the reference numbers" not in checkout.shell(f"{switch} --confirm-off {old}")
     pay(cluster)

@@ -28,6 +28,7 @@ from tests.deploy.runbooks import (
     await_healthy,
     await_state,
     command_blocks,
+    resume_site,
 )
 from tests.deploy.small import leading
 from tests.waiting import until
@@ -286,6 +287,11 @@ def test_runbook_forces_a_failover_and_rejoins_the_old_site(book, cluster, check
     checkout.shell(PAY)
     cluster.kill(["site:a"])
     cluster.start(STANDBY)
+    await_state(cluster, lambda sight: sight.waiting_site == "b")
+    forced = "./kessai site switch --to b --allow-data-loss --confirm b --confirm-off a"
+    assert "run `kessai site resume` first" in checkout.shell(forced, status=1)
+    assert cluster.view().active_site == "a"
+    resume_site(checkout, cluster, "b", other="a")
     book.inline("kessai site switch --to b", status=1)
     book.run(1, typed="b\na\n")
     assert "3 of 6 compared  NOT PROVEN" in book.run(2, status=1)

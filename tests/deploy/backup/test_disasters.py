@@ -17,7 +17,7 @@ import pytest
 from coordinator.runtime.clocks import wall_ms
 from deploy.operations import etcd_auth
 from kessai import Client, KessaiError
-from tests.deploy.runbooks import Runbook, command_blocks, prevent_unplanned_failovers
+from tests.deploy.runbooks import Runbook, command_blocks, prevent_unplanned_failovers, resume_site
 from tests.deploy.small import leading
 from tests.ports import free_port
 from tests.waiting import LIMIT_S, until
@@ -158,6 +158,7 @@ def test_the_runbook_restores_the_history_after_a_forced_failover(checkout, book
         await_current()
         cluster.kill(["a1", "a2", "a3"])
         cluster.start(["b1", "b2", "b3"])
+        resume_site(checkout, cluster, "b", other="a")
         checkout.shell("./kessai site switch --to b --allow-data-loss --confirm b --confirm-off a")
         kept = client.sale(200, "tok-demo-0001")
         await_current()
