@@ -263,7 +263,7 @@ def test_load_replay_writes_json_junit_and_verifiable_evidence(cli_harness):
 
 @pytest.mark.soak(ci=True)
 def test_passing_load_test_names_a_cause_only_on_request(cli_harness):
-    options = ("--terminals", "50", "--duration", "1.5")
+    options = ("--rate", "20", "--terminals", "50", "--duration", "1.5")
     quiet, asked = (cli_harness.run("load", *options, *more) for more in ((), ("--explain",)))
     assert (quiet.exit_code, asked.exit_code) == (0, 0)
     assert "cause" not in quiet.output.lower()
