@@ -47,6 +47,7 @@ def load(cli_harness, monkeypatch):
         small = ["--rate=20", "--terminals=4", "--duration=0.99", "--pattern=constant"]
         outputs = ["--json", "--junit=out/load.xml", "--html=out/locust.html", "--csv=out/run"]
         words = ["load", "-t", str(cli_harness.topology), "-f", "shop.py", *small]
+        words.append("--no-verify")  # the fake has no ledger to read
         monkeypatch.setattr(sys, "argv", ["kessai", *words, *outputs, *options])
         return run_in_process(*sys.argv[1:])
 
