@@ -292,9 +292,16 @@ def test_validate_command_prints_a_summary_of_the_traffic_file(write):
 
 
 @pytest.mark.soak(ci=True)
-@pytest.mark.parametrize("option", ["--replay", "--rate-table"])
-def test_load_command_prints_a_summary_of_the_traffic_file(cli_harness, write, option):
-    path = write("seconds,amount,rate / 0,70,5 / 0.5,20,5 / Total,90,10")
+@pytest.mark.parametrize(
+    ("option", "table"),
+    [
+        ("--replay", "seconds,amount / 0,70 / 0.5,20 / Total,90"),
+        ("--rate-table", "seconds,rate / 0,5 / 0.5,5 / Total,10"),
+    ],
+    ids=["replay", "rate-table"],
+)
+def test_load_command_prints_a_summary_of_the_traffic_file(cli_harness, write, option, table):
+    path = write(table)
     done = cli_harness.run("load", option, str(path), "--json")
     assert "2 rows read, 1 skipped (total: line 4)" in done.stderr
     assert json.loads(done.stdout)["input"]["rows"] == 2
