@@ -14,6 +14,7 @@ from loadtest.drills.steps.replication import Await, AwaitInSync
 from loadtest.drills.steps.service import Alarm
 from loadtest.evidence.events import sentence
 from loadtest.evidence.ruling import Ruling
+from loadtest.verdicts.checks import Status
 from tests.compatibility.releases import FIRST, unpack
 from tests.deploy.operations.test_status import both, seen
 from tests.loadtest.drills.test_steps import StepHarness
@@ -70,7 +71,6 @@ def test_old_drill_that_overrides_one_timing_keeps_the_old_default_eviction_time
 
 SLOWER = (
     "standby-two-nodes-loss",
-    "power-loss",
     "disk-lost",
     "second-switch-down",
     "intersite-cut",
@@ -86,6 +86,20 @@ SLOWER = (
 def test_drill_in_the_old_file_format_passes_on_the_simulator(name, tmp_path):
     drill = load(unpack(FIRST, "drills", tmp_path) / f"{name}.toml")
     verdict, log = play_drill(drill, seed=1, keep=tmp_path)
+    assert verdict.ruling is Ruling.PASS, "\n".join(map(sentence, log.events))
+
+
+@pytest.mark.soak(ci=True)
+def test_old_drill_that_only_restarts_servers_passes_after_its_upgrade_steps(tmp_path):
+    """A repair meets no downtime limit, and a long outage needs its own limit on timeouts."""
+    path = unpack(FIRST, "drills", tmp_path) / "power-loss.toml"
+    verdict, _ = play_drill(load(path), seed=1, keep=tmp_path)
+    missed = {each.metric for each in verdict.measured_checks if each.status is Status.MISSED}
+    assert (verdict.ruling, missed) == (Ruling.FAIL, {"downtime_ms", "error_percent"})
+
+    text = path.read_text("utf-8").replace("longest_gap_ms", "failed = 300\nresumed_ms")
+    path.write_text(text, "utf-8")
+    verdict, log = play_drill(load(path), seed=1, keep=tmp_path)
     assert verdict.ruling is Ruling.PASS, "\n".join(map(sentence, log.events))
 
 
