@@ -17,7 +17,7 @@ from loadtest.bench.rounds import Results
 from loadtest.cli.drill.execution import runs_as_json
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict import record
-from loadtest.drills.verdict.result import RunResult
+from loadtest.drills.verdict.result import RunResult, to_load_document
 from loadtest.evidence import bundle
 from loadtest.runs.seal import VERDICT
 from tests.compatibility.command_line import kessai
@@ -82,7 +82,7 @@ def own_system_output(folder):
     load = bundle.read_json(folder / "own-load" / VERDICT, RunResult)
     return {
         "drill run --system": runs_as_json(evidence.drill, [run], run.verdict.ruling),
-        "load --system": msgspec.json.encode(load),
+        "load --system": msgspec.json.encode(to_load_document(load)),
     }
 
 
