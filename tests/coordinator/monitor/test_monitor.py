@@ -82,16 +82,23 @@ def test_losing_a_site_and_its_coordinator_causes_exactly_one_failover(
 def test_coordinators_leave_an_election_alone_unless_a_follower_fails_too(
     simulation, monkeypatch, killed, probes_standby
 ):
-    probed, record = [], SiteHealth.record_probe
+    probed, routinely_probed, record = [], set(), SiteHealth.record_probe
 
     def note(health, node, result, sent_ms, now_ms):
         """Record a probe, and list it if it was sent during the outage."""
-        if not health.is_site_serving:
+        if health.is_site_serving:
+            routinely_probed.add(node)
+        else:
             probed.append(node)
         record(health, node, result, sent_ms, now_ms)
 
-    simulation.advance(1_500)  # past a routine probe of the followers
+    simulation.advance(1_500)
     monkeypatch.setattr(SiteHealth, "record_probe", note)
+    # Fail just after a routine probe of the standby, so that the next is not due in the outage.
+    while not routinely_probed.issuperset(B):
+        assert not probed
+        simulation.advance(50)
+    simulation.advance(50)
     monkeypatch.setattr(Follower, "_campaign", lambda *_: None)
     simulation.crash_nodes(killed)
     simulation.advance(390)
