@@ -2,8 +2,9 @@
 
 Downtime ends when any payment completes, which suits one leader, but not shards or a pool. Here:
 
-- A customer is *affected* if they are turned away, or wait longer than `timeout_s`. They are turned
-  away when their terminal says so, however long its reversal then takes.
+- A customer is *affected* if they are turned away, or wait longer than `timeout_s`. So is one
+  whose wait exceeds the usual one by more than the downtime limit. They are turned away
+  when their terminal says so, however long its reversal then takes.
 - The wait behind a terminal's previous sale counts if that sale was affected. Any other queue
   depends on the number of terminals, and a slow but healthy system has it too. It counts only once
   it is so long that the system is clearly not keeping up.
@@ -115,6 +116,8 @@ class Conditions:
 
     allowed_percent: float = MAX_ERROR_PERCENT
     """The refusals that the user accepts. As many as occur before a fault are then no outage."""
+
+    downtime_limit_ms: float = math.inf
 
     steady_ms: float = -math.inf
     disturbed_ms: float = math.inf
@@ -287,6 +290,8 @@ def _list_affected(
 ) -> Iterator[_Affected]:
     usual_ms = _usual_response_ms(history, sales, conditions)
     timeout_ms = 1000 * conditions.system.timeout_s
+    # Otherwise a generous timeout would hide a dead shard from a stricter limit.
+    longest_ms = min(timeout_ms, usual_ms + conditions.downtime_limit_ms)
     free_ms: defaultdict[int, float] = defaultdict(lambda: -math.inf)
     turns: defaultdict[int, int] = defaultdict(int)
     for position, sale in enumerate(sales):
@@ -295,14 +300,14 @@ def _list_affected(
         if not 0 <= sale.sent_ms - start_ms <= _BACKLOG_TIMEOUTS * timeout_ms:
             start_ms = sale.sent_ms
         took_ms = sale.told_ms - sale.sent_ms
-        has_failed = not sale.is_served or took_ms > timeout_ms
+        has_failed = not sale.is_served or took_ms > longest_ms
         extra_ms = max(0.0, sale.freed_ms - sale.sent_ms - usual_ms) if has_failed else 0.0
         free_ms[sale.terminal] = start_ms + extra_ms
         turns[sale.terminal] += 1
         queued_ms = start_ms - sale.due_ms
         if has_failed:
             to_ms = sale.told_ms - usual_ms if sale.is_served else sale.told_ms
-        elif queued_ms + took_ms > timeout_ms:
+        elif queued_ms + took_ms > longest_ms:
             to_ms = start_ms + took_ms - usual_ms
         else:
             continue

@@ -65,6 +65,7 @@ def find_conditions(
     return Conditions(
         sampled_declines=tuple(declines),
         system=system,
+        downtime_limit_ms=thresholds.longest_gap_ms or math.inf,
         allowed_percent=thresholds.allowed_refused_percent(len(history.intents)),
         steady_ms=steady_ms,
         disturbed_ms=summary.disturbed[0],
@@ -143,6 +144,9 @@ class RecordedRun:
             periods = rates.list_profile_periods(history, figures, criteria.profile)
         else:
             periods = rates.list_drill_periods(self.events, figures)
+            if self._has_faults and not summary.carried:
+                backlog = self.measure_backlog(history, figures)
+                periods += rates.list_final_period(self.events, figures, backlog)
         return replace(measured, served_share=rates.measure_served_share(history, figures, periods))
 
     def measure(self, figures: Figures, findings: tuple[Finding, ...]) -> Measurements:

@@ -8,7 +8,16 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from loadtest.client.history import History, Result
-from loadtest.evidence.events import AnyEvent, CapacityMeasured, Injected, RateChanged, Steady
+from loadtest.evidence.backlog import Backlog
+from loadtest.evidence.events import (
+    AnyEvent,
+    CapacityMeasured,
+    Healed,
+    Injected,
+    Operated,
+    RateChanged,
+    Steady,
+)
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.evidence.payments import SLOW_MS
@@ -24,7 +33,7 @@ _PEAK_SPANS_MS: Final = (5_000, 60_000, math.inf)
 
 
 class RatePeriod(NamedTuple):
-    """A time whose requests must be served within `SLOW_MS` of its end.
+    """A time whose requests must be served within `grace_ms` of its end.
 
     A history does not say when an unsent request was due, so each may be one of this period's,
     unless a later fault explains them.
@@ -33,6 +42,7 @@ class RatePeriod(NamedTuple):
     from_ms: float
     to_ms: float
     counts_unsent: bool = True
+    grace_ms: float = SLOW_MS
 
 
 def list_profile_periods(history: History, figures: Figures, profile: Profile) -> list[RatePeriod]:
@@ -68,6 +78,19 @@ def list_drill_periods(events: Sequence[AnyEvent], figures: Figures) -> list[Rat
     return periods
 
 
+def list_final_period(
+    events: Sequence[AnyEvent], figures: Figures, backlog: Backlog | None
+) -> list[RatePeriod]:
+    """Return the time since a drill's last fault or repair, if the load ended in a backlog.
+
+    Two good seconds are a steady state, also for a system that has lost part of its capacity.
+    """
+    if backlog is None or backlog.final_wait_ms is None:
+        return []
+    last_ms = max(e.at_ms for e in events if isinstance(e, Injected | Healed | Operated))
+    return [RatePeriod(last_ms, figures.stopped_ms, counts_unsent=False, grace_ms=0.0)]
+
+
 def measure_served_share(
     history: History, figures: Figures, periods: Sequence[RatePeriod]
 ) -> float | None:
@@ -83,10 +106,10 @@ def measure_served_share(
     served = [0] * len(periods)
     for row in sort_by_wait(history, figures.began_ms):
         is_served = row.is_answered or row.is_intended_refusal or row.code == DECLINED_BY_SYSTEM
-        for number, (from_ms, to_ms, _) in enumerate(periods):
+        for number, (from_ms, to_ms, _, grace_ms) in enumerate(periods):
             if row.due_ms <= to_ms:
                 due[number] += row.due_ms >= from_ms
-                served[number] += is_served and from_ms <= row.heard_ms <= to_ms + SLOW_MS
+                served[number] += is_served and from_ms <= row.heard_ms <= to_ms + grace_ms
     return min([1.0, *(part / whole for part, whole in zip(served, due, strict=True) if whole)])
 
 

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from loadtest.client.history import Result, Unsent, gathered
@@ -9,6 +10,7 @@ from loadtest.client.services import DECLINE_MEMO, Service
 from loadtest.drills.definition.thresholds import Thresholds
 from loadtest.drills.verdict.intentions import with_intentions
 from loadtest.evidence.books import AcquirerBooks
+from loadtest.evidence.customers import Conditions, measure_impact
 from loadtest.evidence.events import Injected
 from loadtest.evidence.metrics import tally
 from loadtest.evidence.outcomes import ErrorKind
@@ -24,6 +26,7 @@ from tests.loadtest.invented_runs import (
     sales,
     with_refunds,
 )
+from tests.loadtest.own_system.simulated import system_file
 
 TIMED_OUT = {"has_timed_out": True}
 REFUSED = {"result": Result.REFUSED}
@@ -147,3 +150,14 @@ def test_decline_with_any_code_is_provoked_only_by_a_fault_on_its_own_acquirer(t
     logged = [Injected(0, "acquirer-cutover", (target,), at_ms=10_000)]
     history = with_intentions(evidence.history, Thresholds(), logged, evidence.acquirers)
     assert sum(tally(history).error_counts.values()) == errors
+
+
+@pytest.mark.parametrize(("limit_ms", "affected"), [(2_000, 2), (5_000, 0)])
+def test_wait_beyond_the_downtime_limit_is_an_outage_whatever_the_timeout(
+    monkeypatch, limit_ms, affected
+):
+    monkeypatch.setattr("loadtest.evidence.customers.terminal_number", lambda name: int(name[1:]))
+    history = gathered(list_lines(sales((40, 44), wait_ms=4_000)))
+    system = msgspec.structs.replace(system_file(), timeout_s=10)
+    impact = measure_impact(history, Conditions(system=system, downtime_limit_ms=limit_ms))
+    assert (impact.affected, impact.outage_ms > limit_ms) == (affected, bool(affected))

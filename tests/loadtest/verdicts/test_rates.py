@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as changed
 
+from loadtest.evidence import events
 from loadtest.evidence.events import RateChanged
 from loadtest.evidence.ruling import Ruling
 from loadtest.verdicts.checks import Status
@@ -52,8 +53,10 @@ def test_rate_that_the_generator_missed_is_inconclusive(judge):
 
 
 def test_drill_must_reach_its_rate_before_its_fault_but_not_during_it():
-    assert check_rate(judge_drill(queue(5_000, 2), logged=LATE_FAULT)) == (Status.MET, 1)
-    assert check_rate(judge_drill(queue(0, 5), logged=LATE_FAULT)) == (Status.MISSED, 25 / 41)
+    stalled = [Sent(ms, 8_000 - ms if 5_000 <= ms < 8_000 else 20) for ms in range(0, 10_000, 100)]
+    assert check_rate(judge_drill(stalled, logged=LATE_FAULT)) == (Status.MET, 1)
+    slow_start = queue(0, 5)[:41] + sales()[41:]
+    assert check_rate(judge_drill(slow_start, logged=LATE_FAULT)) == (Status.MISSED, 25 / 41)
 
 
 def test_drill_must_reach_the_rate_of_each_rate_step():
@@ -65,3 +68,13 @@ def test_drill_must_reach_the_rate_of_each_rate_step():
 def test_long_but_constant_latency_is_no_missed_rate_in_a_short_steady_state():
     requests = [Sent(due_ms, wait_ms=2_000) for due_ms in range(-3_000, 10_000, 100)]
     assert check_rate(judge_drill(requests, logged=LATE_FAULT)) == (Status.MET, 1)
+
+
+@pytest.mark.parametrize(
+    ("growth", "misses"), [(0.0, []), (0.4, [(Metric.SERVED_SHARE, "")])], ids=["slower", "behind"]
+)
+def test_system_that_falls_behind_after_its_last_fault_misses_the_rate(growth, misses):
+    logged = [*NO_FAULT, events.Injected(0, "handover", ("a1",), lasts=False, at_ms=2_000)]
+    requests = [Sent(ms) for ms in range(0, 2_000, 20)]
+    requests += [Sent(ms, 300 + growth * (ms - 2_000)) for ms in range(2_000, 10_000, 20)]
+    assert list_misses(judge_drill(requests, logged=logged)) == misses
