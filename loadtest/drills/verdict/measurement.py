@@ -74,6 +74,18 @@ def find_conditions(
     )
 
 
+def measure_resumption_ms(
+    history: History, healed_ms: float | None, impact: Impact | None
+) -> float | None:
+    """Return the time from the first repair until every customer could pay; None if never."""
+    resumed_ms = resumed(history, healed_ms)
+    if healed_ms is None or resumed_ms is None or not (impact and impact.outage_at_ms < healed_ms):
+        return resumed_ms
+    if impact.outage_ongoing:
+        return None
+    return max(resumed_ms, impact.outage_at_ms + impact.outage_ms - healed_ms)
+
+
 def count_answered_repeats(history: History, figures: Figures) -> int:
     """Count the deliberate repeats of a load test that got an answer."""
     return max(0, figures.repeats - tally(history).unanswered_repeats)
@@ -185,7 +197,7 @@ class RecordedRun:
         until_ms = downtime_horizon(history, payments, figures.stopped_ms)
         summary = replace(
             measured.summary,
-            resumed_ms=resumed(history, self.summary.healed_ms),
+            resumed_ms=measure_resumption_ms(history, self.summary.healed_ms, measured.impact),
             downtime_parts=split_downtime(payments, self.events, until_ms),
         )
         known = None if count_harm(measured.findings, Harm.LOST) is None else measured.losses

@@ -9,8 +9,9 @@ from loadtest.client.history import Result, Unsent, gathered
 from loadtest.client.services import DECLINE_MEMO, Service
 from loadtest.drills.definition.thresholds import Thresholds
 from loadtest.drills.verdict.intentions import with_intentions
+from loadtest.drills.verdict.measurement import measure_resumption_ms
 from loadtest.evidence.books import AcquirerBooks
-from loadtest.evidence.customers import Conditions, measure_impact
+from loadtest.evidence.customers import Conditions, Impact, measure_impact
 from loadtest.evidence.events import Injected
 from loadtest.evidence.metrics import tally
 from loadtest.evidence.outcomes import ErrorKind
@@ -161,3 +162,15 @@ def test_wait_beyond_the_downtime_limit_is_an_outage_whatever_the_timeout(
     system = msgspec.structs.replace(system_file(), timeout_s=10)
     impact = measure_impact(history, Conditions(system=system, downtime_limit_ms=limit_ms))
     assert (impact.affected, impact.outage_ms > limit_ms) == (affected, bool(affected))
+
+
+@pytest.mark.parametrize(
+    ("outage_ms", "is_ongoing", "resumed_ms"),
+    [(0, False, 20), (8_000, False, 4_000), (8_000, True, None)],
+)
+def test_payments_have_resumed_only_when_a_partial_outage_is_over(
+    outage_ms, is_ongoing, resumed_ms
+):
+    counts = {"customers": 100, "affected": 9, "turned_away": 9}
+    impact = Impact(**counts, outage_ms=outage_ms, outage_at_ms=1_000, outage_ongoing=is_ongoing)
+    assert measure_resumption_ms(gathered(list_lines(sales())), 5_000, impact) == resumed_ms
