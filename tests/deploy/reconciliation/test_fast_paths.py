@@ -61,6 +61,8 @@ def write_daily(path, seed, *, is_spoilt):
         }
         rows.append({name: cell for name, cell in row.items() if name not in absent})
     ignored = write_table(path, rng, rows, "金額", is_spoilt=is_spoilt)
+    if {"営業日", "取引日"} <= rows[0].keys():  # the second is then not read, and so needs a rule
+        ignored = [*ignored, "ignore.column=取引日"]
     return read_mapping([*ignored, *(each for each in RULES if rng.random() < 0.3)])
 
 
