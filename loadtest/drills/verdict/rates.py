@@ -81,14 +81,16 @@ def list_drill_periods(events: Sequence[AnyEvent], figures: Figures) -> list[Rat
 def list_final_period(
     events: Sequence[AnyEvent], figures: Figures, backlog: Backlog | None
 ) -> list[RatePeriod]:
-    """Return the time since a drill's last fault or repair, if the load ended in a backlog.
+    """If the load ended in a backlog, return the later half of the time since the last action.
 
     Two good seconds are a steady state, also for a system that has lost part of its capacity.
+    In the earlier half, a latency that has only risen would look like a lower rate.
     """
     if backlog is None or backlog.final_wait_ms is None:
         return []
     last_ms = max(e.at_ms for e in events if isinstance(e, Injected | Healed | Operated))
-    return [RatePeriod(last_ms, figures.stopped_ms, counts_unsent=False, grace_ms=0.0)]
+    from_ms = (last_ms + figures.stopped_ms) / 2
+    return [RatePeriod(from_ms, figures.stopped_ms, counts_unsent=False, grace_ms=0.0)]
 
 
 def measure_served_share(
