@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from loadtest.client.history import History
@@ -29,12 +29,14 @@ _FIRST_INTERVALS: Final = 5
 class Backlog:
     """The longest backlog of a run. A payment was late if it took over `late_after_ms`.
 
-    If the load ended in one, `final_wait_ms` is the longest wait of the payments that were open.
+    If the load ended in one, `final_wait_ms` is the longest wait of the payments that were open,
+    and `final_from_ms` is when it began.
     """
 
     longest_ms: float
     late_after_ms: float
     final_wait_ms: float | None = None
+    final_from_ms: float | None = field(default=None, compare=False)
 
     @property
     def cleared_ms(self) -> float | None:
@@ -91,7 +93,7 @@ def measure_backlog(
         return Backlog(longest_ms, late_after_ms)
     final_ms = min(stopped_ms, last_end_ms)
     wait_ms = max(end_ms - start_ms for start_ms, end_ms in waits if end_ms >= final_ms)
-    return Backlog(longest_ms, late_after_ms, wait_ms)
+    return Backlog(longest_ms, late_after_ms, wait_ms, last_start_ms)
 
 
 def _merge(

@@ -56,7 +56,7 @@ def decide_checks(
             # An own system gets so many terminals that an overloaded generator never reaches some.
             excuses_free_terminals=run.target.system is not None,
         )
-        best = _measure_undelayed(run, measured, undelayed, missed)
+        best = _measure_undelayed(run, measured, undelayed)
         met = list_checks(run.thresholds, best)
         return WithoutDelay(
             undelayed.source, met, _AFFECTED[spare_terminals]
@@ -85,7 +85,7 @@ def decide_checks(
 
 
 def _measure_undelayed(
-    run: RecordedRun, measured: Measurements, undelayed: UndelayedRun, missed: set[Metric]
+    run: RecordedRun, measured: Measurements, undelayed: UndelayedRun
 ) -> Measurements:
     """Measure a run again without its delay. A ratio keeps its recorded denominator."""
     assert measured.figures is not None
@@ -101,7 +101,6 @@ def _measure_undelayed(
         best,
         summary=_shorten_steps(medians, run.events, undelayed.delay),
         acquirers=_measure_acquirers(run, measured.acquirers, undelayed),
-        backlog=run.measure_backlog(history, figures) if Metric.BACKLOG in missed else None,
         states=tuple(judge_without_delay(measured.states, history, figures, run.thresholds)),
         ranges=estimate_ranges(history) if criteria and criteria.baseline else {},
         operations=measured.operations,

@@ -156,10 +156,15 @@ class RecordedRun:
             periods = rates.list_profile_periods(history, figures, criteria.profile)
         else:
             periods = rates.list_drill_periods(self.events, figures)
-            if self._has_faults and not summary.carried:
-                backlog = self.measure_backlog(history, figures)
-                periods += rates.list_final_period(self.events, figures, backlog)
-        return replace(measured, served_share=rates.measure_served_share(history, figures, periods))
+        backlog = self._measure_backlog(history, figures)
+        waits_on_purpose = summary.carried or self._is_only_provoked
+        if not (waits_on_purpose or figures.downtime_ongoing):  # an outage has its own check
+            periods += rates.list_final_period(figures, backlog)
+        return replace(
+            measured,
+            backlog=backlog,
+            served_share=rates.measure_served_share(history, figures, periods),
+        )
 
     def measure(self, figures: Figures, findings: tuple[Finding, ...]) -> Measurements:
         """Measure the recorded history, given its figures and what the checkers found."""
@@ -168,7 +173,6 @@ class RecordedRun:
             self.measure_traffic(history, figures),
             findings=findings,
             acquirers=self.measure_acquirers(history),
-            backlog=self.measure_backlog(history, figures),
             states=judge_states(self.summary.carried, evidence, figures, self.thresholds),
             ranges=estimate_ranges(history),
             answered_repeats=count_answered_repeats(history, figures) if self.criteria else 0,
@@ -206,12 +210,9 @@ class RecordedRun:
         operations = measure_operations(self.events, payments, periods, known, until_ms, follow_ups)
         return replace(measured, summary=summary, operations=tuple(operations))
 
-    def measure_backlog(self, history: History, figures: Figures) -> Backlog | None:
-        """Measure the longest backlog, against the recorded latency.
-
-        A ramp has none, because it overloads the system on purpose.
-        """
-        if not figures.payments or (self.criteria and self.criteria.is_ramp):
+    def _measure_backlog(self, history: History, figures: Figures) -> Backlog | None:
+        """Measure the longest backlog, against the recorded latency."""
+        if not figures.payments:
             return None
         recorded, fault_ms = self.evidence.history, self.summary.disturbed_from_ms
         steady_ms = figures.began_ms if self.summary.steady_ms is None else self.summary.steady_ms

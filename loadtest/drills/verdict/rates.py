@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
 from loadtest.client.history import History, Result
@@ -12,9 +12,7 @@ from loadtest.evidence.backlog import Backlog
 from loadtest.evidence.events import (
     AnyEvent,
     CapacityMeasured,
-    Healed,
     Injected,
-    Operated,
     RateChanged,
     Steady,
 )
@@ -30,6 +28,8 @@ from loadtest.verdicts.checks import MeasuredCheck, compare
 from loadtest.verdicts.metrics import Metric
 
 _PEAK_SPANS_MS: Final = (5_000, 60_000, math.inf)
+_MAX_PEAKS: Final = 10  # each costs a comparison for every request
+_FINAL_MS: Final = 5_000.0
 
 
 class RatePeriod(NamedTuple):
@@ -46,9 +46,16 @@ class RatePeriod(NamedTuple):
 
 
 def list_profile_periods(history: History, figures: Figures, profile: Profile) -> list[RatePeriod]:
-    """Return a load test's peak. A file has no single peak, so it gets several of its busiest."""
-    start_s, end_s, _ = max(profile.intervals, key=lambda interval: interval[2])
-    periods = [RatePeriod(figures.began_ms + 1000 * start_s, figures.began_ms + 1000 * end_s)]
+    """Return each time at a load test's highest rate. A file also gets several of its busiest."""
+    top = max(share for _, _, share in profile.intervals)
+    periods = []
+    for is_peak, group in groupby(profile.intervals, lambda interval: interval[2] == top):
+        if is_peak and (peak := list(group)):
+            (start_s, _, _), (_, end_s, _) = peak[0], peak[-1]
+            periods.append(
+                RatePeriod(figures.began_ms + 1000 * start_s, figures.began_ms + 1000 * end_s)
+            )
+    periods = sorted(periods, key=lambda period: period.from_ms - period.to_ms)[:_MAX_PEAKS]
     if profile.name in ("replay", "table") and (rows := sort_by_wait(history, figures.began_ms)):
         starts_ms = history.scratch.sort((row.due_ms for row in rows), float)
         periods += [RatePeriod(*find_busiest(starts_ms, span_ms)) for span_ms in _PEAK_SPANS_MS]
@@ -78,19 +85,17 @@ def list_drill_periods(events: Sequence[AnyEvent], figures: Figures) -> list[Rat
     return periods
 
 
-def list_final_period(
-    events: Sequence[AnyEvent], figures: Figures, backlog: Backlog | None
-) -> list[RatePeriod]:
-    """If the load ended in a backlog, return the later half of the time since the last action.
+def list_final_period(figures: Figures, backlog: Backlog | None) -> list[RatePeriod]:
+    """If the load ended in a backlog, return the later half of that, but at most its last seconds.
 
-    Two good seconds are a steady state, also for a system that has lost part of its capacity.
+    A system that has stopped or lost capacity towards the end is hidden by the time before.
     In the earlier half, a latency that has only risen would look like a lower rate.
     """
-    if backlog is None or backlog.final_wait_ms is None:
+    if backlog is None or backlog.final_from_ms is None:
         return []
-    last_ms = max(e.at_ms for e in events if isinstance(e, Injected | Healed | Operated))
-    from_ms = (last_ms + figures.stopped_ms) / 2
-    return [RatePeriod(from_ms, figures.stopped_ms, counts_unsent=False, grace_ms=0.0)]
+    to_ms = figures.stopped_ms
+    from_ms = max(to_ms - _FINAL_MS, (backlog.final_from_ms + to_ms) / 2)
+    return [RatePeriod(from_ms, to_ms, counts_unsent=False, grace_ms=0.0)]
 
 
 def measure_served_share(

@@ -5,9 +5,13 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as changed
 
+from loadtest.client.history import gathered
+from loadtest.drills.verdict.rates import list_profile_periods
 from loadtest.evidence import events
 from loadtest.evidence.events import RateChanged
+from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling
+from loadtest.load.schedule import Profile
 from loadtest.verdicts.checks import Status
 from loadtest.verdicts.metrics import Metric
 from tests.loadtest.invented_runs import (
@@ -16,6 +20,7 @@ from tests.loadtest.invented_runs import (
     Sent,
     judge_checked_load,
     judge_drill,
+    list_lines,
     list_misses,
     sales,
 )
@@ -42,14 +47,14 @@ def check_rate(result):
 def test_run_without_any_limit_fails_if_only_half_of_its_rate_is_served(judge):
     assert check_rate(judge(queue(0, 10))) == (Status.MET, 1)
     result = judge(queue(0, 5))
-    assert (result.ruling, check_rate(result)) == (Ruling.FAIL, (Status.MISSED, 0.55))
+    assert (result.ruling, check_rate(result)) == (Ruling.FAIL, (Status.MISSED, 20 / 39))
 
 
 @pytest.mark.parametrize("judge", [judge_checked_load, judge_drill])
 def test_rate_that_the_generator_missed_is_inconclusive(judge):
     requests = [replace(sent, late_ms=sent.wait_ms - 20) for sent in queue(0, 5)]
     result = judge(requests)
-    assert (result.ruling, check_rate(result)) == (Ruling.INCONCLUSIVE, (Status.DELAYED, 0.55))
+    assert (result.ruling, check_rate(result)) == (Ruling.INCONCLUSIVE, (Status.DELAYED, 20 / 39))
 
 
 def test_drill_must_reach_its_rate_before_its_fault_but_not_during_it():
@@ -62,7 +67,7 @@ def test_drill_must_reach_its_rate_before_its_fault_but_not_during_it():
 def test_drill_must_reach_the_rate_of_each_rate_step():
     logged = [*NO_FAULT, RateChanged(10, at_ms=8_000)]
     assert list_misses(judge_drill(sales(), logged=logged)) == []
-    assert check_rate(judge_drill(queue(8_000, 4), logged=logged)) == (Status.MISSED, 0.6)
+    assert check_rate(judge_drill(queue(8_000, 4), logged=logged)) == (Status.MISSED, 4 / 9)
 
 
 def test_long_but_constant_latency_is_no_missed_rate_in_a_short_steady_state():
@@ -78,3 +83,20 @@ def test_system_that_falls_behind_after_its_last_fault_misses_the_rate(growth, m
     requests = [Sent(ms) for ms in range(0, 2_000, 20)]
     requests += [Sent(ms, 300 + growth * (ms - 2_000)) for ms in range(2_000, 10_000, 20)]
     assert list_misses(judge_drill(requests, logged=logged)) == misses
+
+
+@pytest.mark.parametrize("judge", [judge_checked_load, judge_drill])
+@pytest.mark.parametrize(("from_ms", "misses"), [(5_000, []), (9_100, [(Metric.SERVED_SHARE, "")])])
+def test_stall_misses_the_rate_only_if_it_outlasts_the_load(judge, from_ms, misses):
+    stalled = range(from_ms, from_ms + 4_000)
+    requests = [
+        Sent(ms, stalled.stop - ms if ms in stalled else 20) for ms in range(0, 10_000, 100)
+    ]
+    assert list_misses(judge(requests)) == misses
+
+
+def test_every_peak_of_a_profile_must_be_reached():
+    profile = Profile("burst", "", 10, 10, 100, (1.0, 1.0, 0.5, 1.0, 0.5))
+    history = gathered(list_lines(sales()))
+    periods = list_profile_periods(history, measure(history), profile)
+    assert [period[:2] for period in periods] == [(0, 4_000), (6_000, 8_000)]
