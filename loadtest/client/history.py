@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, MutableSequence, Seque
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property, wraps
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -58,6 +58,10 @@ class Unsent(msgspec.Struct, frozen=True, tag="unsent", tag_field="kind"):
 
     terminal: str
     slots: int
+
+
+PAUSE_MARK: Final = "load paused"
+"""The name of a mark after which the generator schedules nothing until its next command."""
 
 
 class Mark(msgspec.Struct, frozen=True, tag="mark", tag_field="kind"):

@@ -5,10 +5,11 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 from typing import Final
 
-from deploy.downtime import OUTAGE_MS, longest_stall_of_sorted
-from loadtest.client.history import History, Result
+from deploy.downtime import OUTAGE_MS, list_stalls_of_sorted, longest_stall_of_sorted
+from loadtest.client.history import PAUSE_MARK, History, Result
 from loadtest.client.scratch import IN_MEMORY, Scratch
 from loadtest.evidence.events import AnyEvent, Healed, OperatorCommand, ServicesProbed
 from loadtest.evidence.payments import MAX_ERROR_PERCENT, SLOW_MS, Payment, PaymentRow
@@ -34,9 +35,26 @@ def longest_downtime(
     from_ms: float,
     to_ms: float,
     scratch: Scratch = IN_MEMORY,
+    pauses: Sequence[tuple[float, float]] = (),
 ) -> tuple[float, float]:
-    """Return the duration and start of the longest payment outage in a time interval."""
-    return longest_stall_of_sorted(sort_waits(payments, scratch), from_ms, to_ms)
+    """Return the duration and start of the longest payment outage in a time interval.
+
+    The `pauses` do not count. Otherwise, one stray refusal before a pause would last through it.
+    """
+    waits = sort_waits(payments, scratch)
+    if not pauses:
+        return longest_stall_of_sorted(waits, from_ms, to_ms)
+    stalls = (
+        (end - start - sum(max(0.0, min(end, to) - max(start, at)) for at, to in pauses), start)
+        for start, end in list_stalls_of_sorted(waits, from_ms, to_ms, 0.0)
+    )
+    return max(stalls, default=(0.0, from_ms))
+
+
+def list_pauses(history: History) -> list[tuple[float, float]]:
+    """Return the start and end of each time in which a drill told its generator to send nothing."""
+    marks = sorted(history.marks, key=lambda mark: mark.at_ms)
+    return [(one.at_ms, after.at_ms) for one, after in pairwise(marks) if one.name == PAUSE_MARK]
 
 
 def sort_waits(

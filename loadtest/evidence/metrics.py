@@ -18,7 +18,7 @@ from deploy.plurals import count_of
 from loadtest.client.history import SETTLED, CallGroup, History, Result, once_per_history
 from loadtest.evidence.downtime import downtime_horizon as downtime_horizon
 from loadtest.evidence.downtime import ends_in_outage as ends_in_outage
-from loadtest.evidence.downtime import examine_end, skip_pause_after_load
+from loadtest.evidence.downtime import examine_end, list_pauses, skip_pause_after_load
 from loadtest.evidence.downtime import longest_downtime as longest_downtime
 from loadtest.evidence.outcomes import ErrorKind, find_error, is_intended, is_undecided
 from loadtest.evidence.payments import MAX_ERROR_PERCENT as MAX_ERROR_PERCENT
@@ -270,7 +270,7 @@ def measure(
     Downtime, latency and throughput are measured from `steady_ms` (the first steady state) if it is
     given, and the longest wait over the payments scheduled while the cluster was `disturbed`.
     Counts cover the whole run. Downtime continues after arrivals have stopped (`downtime_horizon`).
-    It leaves out the pause before unknown outcomes are retried.
+    It leaves out a drill's own pauses, and the one before unknown outcomes are retried.
     """
     began_ms, stopped_ms = _load_interval(history)
     from_ms = began_ms if steady_ms is None else steady_ms
@@ -292,7 +292,9 @@ def measure(
     horizon_ms = downtime_horizon(history, payments, stopped_ms) if is_outage else ended_ms
     wait_ms = longest_wait(history, max(from_ms, first_ms), last_ms)
     horizon_ms = skip_pause_after_load(history, horizon_ms)
-    gap_ms, gap_at_ms = longest_downtime(payments, from_ms, horizon_ms, history.scratch)
+    gap_ms, gap_at_ms = longest_downtime(
+        payments, from_ms, horizon_ms, history.scratch, list_pauses(history)
+    )
     return Figures(
         slots=results.total() + unsent,
         answered=results.total() - unknown,

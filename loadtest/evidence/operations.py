@@ -68,6 +68,7 @@ def measure_operations(
     losses: Sequence[Loss] | None,
     until_ms: float,
     follow_ups: FollowUpAnswers | None = None,
+    pauses: Sequence[tuple[float, float]] = (),
 ) -> Iterator[OperationResult]:
     """Yield a result for each planned operation. `periods` has one for each command."""
     commands = list_commands(events)
@@ -79,7 +80,7 @@ def measure_operations(
             continue
         command, period = commands[number], periods[number]
         own = [loss for loss in losses or () if loss.command_number == number]
-        gap_ms, _ = longest_downtime(payments, command.from_ms, ends_ms[number])
+        gap_ms, _ = longest_downtime(payments, command.from_ms, ends_ms[number], pauses=pauses)
         yield OperationResult(
             name,
             state,

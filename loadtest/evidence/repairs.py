@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from loadtest.evidence.downtime import longest_downtime
@@ -24,7 +25,10 @@ class DowntimeParts:
 
 
 def split_downtime(
-    payments: Sequence[Payment], events: Sequence[AnyEvent], until_ms: float
+    payments: Sequence[Payment],
+    events: Sequence[AnyEvent],
+    until_ms: float,
+    pauses: Sequence[tuple[float, float]] = (),
 ) -> DowntimeParts | None:
     """Split the downtime from the first fault to `until_ms`; None if no repair's start is recorded.
 
@@ -37,15 +41,16 @@ def split_downtime(
     if not (faults_ms and repairs_ms):
         return None
     failure_ms = repair_ms = 0.0
+    longest = partial(longest_downtime, payments, pauses=pauses)
     for from_ms, to_ms in zip(faults_ms, [*faults_ms[1:], until_ms], strict=True):
         started_ms = min((at_ms for at_ms in repairs_ms if at_ms >= from_ms), default=math.inf)
         # A failure's outage may outlast the next fault's injection, and is measured to its end.
         # A repair's is cut there, because the rest may be that fault's.
         end_ms = min(until_ms, _first_completion_ms(payments, to_ms))
         split_ms = min(end_ms, _repair_period_start_ms(payments, started_ms))
-        failure_ms = max(failure_ms, longest_downtime(payments, from_ms, split_ms)[0])
+        failure_ms = max(failure_ms, longest(from_ms, split_ms)[0])
         if split_ms < to_ms:
-            repair_ms = max(repair_ms, longest_downtime(payments, split_ms, min(to_ms, end_ms))[0])
+            repair_ms = max(repair_ms, longest(split_ms, min(to_ms, end_ms))[0])
     return DowntimeParts(failure_ms, repair_ms)
 
 

@@ -32,7 +32,7 @@ from kessai_client.endpoints import EndpointSelector
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import AsyncChannelPool, AsyncSender, monotonic_ms
 from loadtest.client.batch import send_batch
-from loadtest.client.history import Header, Line, Mark, Result, ResultRecord, Unsent
+from loadtest.client.history import PAUSE_MARK, Header, Line, Mark, Result, ResultRecord, Unsent
 from loadtest.client.request import Request
 from loadtest.evidence.outcomes import is_in_window
 from loadtest.load.background_calls import RetryTurns
@@ -52,6 +52,7 @@ from loadtest.load.plan import (
 from loadtest.load.precise_timer import PreciseTimer
 from loadtest.load.scenario.driver import ScenarioDriver
 from loadtest.load.scenario.loader import Scenario
+from loadtest.load.schedule import PAUSED
 from loadtest.load.sources import Sources
 from loadtest.load.timetable import Timetable
 from loadtest.load.traffic import Action, TrafficGenerator
@@ -216,7 +217,8 @@ class TerminalLoop:
                 self._dates_closed += 1
             case NoteOperation(is_done):
                 self._connections.note_operation(is_done=is_done)
-        self._write(Mark(str(order), monotonic_ms()))
+        name = PAUSE_MARK if order == ChangeRate(PAUSED) else str(order)
+        self._write(Mark(name, monotonic_ms()))
 
     def abandon(self) -> None:
         """Stop the load without waiting for the requests in flight."""

@@ -27,7 +27,7 @@ from loadtest.evidence.backlog import (
 )
 from loadtest.evidence.charges import SystemFile
 from loadtest.evidence.customers import Conditions, Impact, measure_impact
-from loadtest.evidence.downtime import DowntimeEnd, downtime_horizon, ended_by
+from loadtest.evidence.downtime import DowntimeEnd, downtime_horizon, ended_by, list_pauses
 from loadtest.evidence.earlier_payments import FollowUpAnswers
 from loadtest.evidence.events import AnyEvent, Healed, SituationsPlanned
 from loadtest.evidence.ledger import Evidence
@@ -197,17 +197,19 @@ class RecordedRun:
     def _with_faults(self, measured: Measurements, figures: Figures) -> Measurements:
         """Add what is measured around each fault, repair and planned operation."""
         history = self.evidence.history
-        payments = payments_of(history)
+        payments, pauses = payments_of(history), list_pauses(history)
         until_ms = downtime_horizon(history, payments, figures.stopped_ms)
         summary = replace(
             measured.summary,
             resumed_ms=measure_resumption_ms(history, self.summary.healed_ms, measured.impact),
-            downtime_parts=split_downtime(payments, self.events, until_ms),
+            downtime_parts=split_downtime(payments, self.events, until_ms, pauses),
         )
         known = None if count_harm(measured.findings, Harm.LOST) is None else measured.losses
         periods = measured.impact.periods if measured.impact else ()
         follow_ups = FollowUpAnswers(history, self.events) if list_states(self.events) else None
-        operations = measure_operations(self.events, payments, periods, known, until_ms, follow_ups)
+        operations = measure_operations(
+            self.events, payments, periods, known, until_ms, follow_ups, pauses
+        )
         return replace(measured, summary=summary, operations=tuple(operations))
 
     def _measure_backlog(self, history: History, figures: Figures) -> Backlog | None:
