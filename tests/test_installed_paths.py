@@ -28,6 +28,7 @@ CHECKOUT_ONLY = re.compile(
 ALLOWED = {
     "coordinator/runtime/installation.py": "docs/",
     "deploy/ownership.py": ".venv",  # not a message
+    "deploy/own_files.py": ".kessai-written",  # a file beside a command's output
     "deploy/state.py": ".kessai",
     "deploy/operations/alarms/types.py": "docs/operations/",  # a stable JSON value
     "loadtest/reports/page.py": "deploy/web/static",  # not a message
