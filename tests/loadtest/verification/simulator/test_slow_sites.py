@@ -62,10 +62,10 @@ def test_H4_operator_can_leave_a_slow_site_if_failover_is_not_automatic(mode, fs
     with running(TWO_SITES, 5, mode=mode) as run:
         run.slow_down("a", fsync_ms)
         run.cluster.sleep(13)
+        assert run.slow_sites() == ["a"]
         # Such slow followers come and go, and the leader reports no quorum just before an eviction.
-        assert run.cluster.wait(lambda: run.leader, 0.2, 0.05)
-        assert (run.leader.site, run.slow_sites()) == ("a", ["a"])
-        assert run.cluster.switch_site(run.leader.node, "b").started
+        assert run.cluster.wait(lambda: getattr(run.leader, "site", "") == "a", 0.2, 0.05)
+        assert run.cluster.switch_site(run.world.leader(), "b").started
         run.assert_masked_within(4)
         assert run.leader.site == "b"
 
