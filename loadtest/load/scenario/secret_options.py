@@ -6,6 +6,7 @@ option is recorded, and that process hides the secret ones in the text of its fa
 
 from __future__ import annotations
 
+import json
 import shlex
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -48,6 +49,8 @@ def list_spellings(value: object) -> Iterator[str]:
         text = value.decode(errors="replace") if isinstance(value, bytes) else str(value)
         if text.strip():
             yield from (text, " ".join(text.split()), repr(text)[1:-1])
+            yield from (json.dumps(text)[1:-1], json.dumps(text, ensure_ascii=False)[1:-1])
+            yield from (ascii(text)[1:-1], repr(text.encode())[2:-1])
             yield from (quote(text), quote(text, safe=""), quote_plus(text))
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.load.scenario.secret_options import hide_scenario_args
+from loadtest.load.scenario.secret_options import hide_scenario_args, hide_values, list_spellings
 from tests.compatibility.command_line import run_in_process
 from tests.waiting import LIMIT_S
 
@@ -102,6 +102,12 @@ def test_value_of_a_misspelt_secret_option_is_not_quoted(load):
 )
 def test_recorded_command_lacks_only_the_scenarios_options(command, recorded):
     assert hide_scenario_args(command) == recorded
+
+
+@pytest.mark.parametrize("write", [json.dumps, ascii, lambda key: repr(key.encode())])
+def test_secret_is_hidden_when_an_error_escapes_its_characters(write):
+    key = 'xVb9Lr4T"鍵'
+    assert "xVb9Lr4T" not in hide_values(f"refused {write(key)}", list_spellings(key))
 
 
 @pytest.mark.soak(ci=True)
