@@ -53,10 +53,11 @@ ZONE: Final = re.compile("timezone|^tz$|タイムゾーン")
 
 FAILURE: Final = re.compile(
     "declined?|denied|rejected|refused|fail(ed|ure)|error|timeout|test|inactive|terminated"
-    "|suspended|否認|拒否|(取引|決済)?失敗|不成立|エラー|テスト|練習|無効|解約|閉店"
+    "|suspended|[未不]承認|否認|拒否|(取引|決済)?失敗|不成立|エラー|テスト|練習|無効|解約|閉店"
 )
 UNDONE: Final = re.compile(
-    "refund(ed)?|void(ed)?|revers(al|ed)|cancel(l?ed)?|chargeback|(取消|返品|返金)済?|キャンセル"
+    "refund(ed)?|void(ed)?|revers(al|ed)|cancel(l?ed)?|chargeback"
+    "|(取消|返品|返金|キャンセル)(済み?)?"
 )
 OTHER_UNIT: Final = re.compile(
     "usd|eur|gbp|cny|krw|[千万]円|百万円|銭|.*/(min|h|分|時間?)|[rt]pm|utc|gmt"

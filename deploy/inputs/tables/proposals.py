@@ -260,6 +260,8 @@ class Proposer:
             return False
         if any(words.OTHER_UNIT.fullmatch(e) or words.FAILURE.search(e) for e in values):
             return False
+        if "ng" in values:  # not in `FAILURE`, because under a country's heading it is Nigeria
+            return False
         # If no result is read, the code of the only refund may be its decline.
         has_codes = len(values) > 1 and max(map(len, values)) <= _MAX_CODE_CHARS
         may_be_result = has_codes and all(map(str.isascii, values)) and self._lacks("response_code")
