@@ -47,11 +47,12 @@ RATE: Final = Column(
     units=_UNITS_S,
     numeric=True,
 )
-_NAMES_A_RATE: Final = re.compile(
-    r"rate|[trq]ps|throughput|^[\W_]*value|レート|秒間|毎秒"
+_PER_SECOND: Final = re.compile(
+    r"^\W*(rate|レート)\W*$|(?<![a-z])[trq]ps|秒間|毎秒"
     r"|(/|per)[-_\s]*(second|(s|secs?)(?![a-z])|秒)"
 )
-"""Part of a heading whose numbers are per second unless it says otherwise."""
+"""The column's own name, or part of a heading that names the second. `hourly rate` is neither."""
+_NAMES_A_RATE: Final = re.compile(r"(?<![a-z])rate|throughput|レート")
 _NAMES_A_COUNT: Final = re.compile(r"count|requests|transactions|payments|sales|件|数")
 _NAMES_A_PERIOD: Final = re.compile(r"/|per|毎|あたり|当た?り")
 MAX_ROWS: Final = 100_000
@@ -151,7 +152,7 @@ def _read_steps(table: CsvTable, reader: TimeReader) -> tuple[list[float], list[
 
 def _require_period(table: CsvTable, step_s: float) -> None:
     """Raise `InputError` unless the numbers of rows that are `step_s` apart have a known period."""
-    if table.units["rate"] or step_s == 1 or _names_a_rate(table):
+    if table.units["rate"] or step_s == 1 or _heading_has(table, _PER_SECOND):
         return
     units = (unit for unit, period_s in _UNITS_S.items() if period_s == step_s)
     unit = next((each for each in units if each.startswith("req/")), "req/PERIOD")
@@ -162,17 +163,18 @@ def _require_period(table: CsvTable, step_s: float) -> None:
     )
 
 
-def _names_a_rate(table: CsvTable) -> bool:
+def _heading_has(table: CsvTable, pattern: re.Pattern[str]) -> bool:
     # Not the folded heading: only the gaps between words tell `req/s max` from `req/store`.
     heading = unicodedata.normalize("NFKC", table.headings[table.found["rate"]]).casefold()
-    return bool(_NAMES_A_RATE.search(heading))
+    return bool(pattern.search(heading))
 
 
 def _has_counts(table: CsvTable) -> bool:
     """Whether the heading names a number of requests, and not a rate that lasts."""
+    if _heading_has(table, _PER_SECOND) or _heading_has(table, _NAMES_A_RATE):
+        return False
     heading = table.heading("rate")
-    is_rate = _names_a_rate(table) or _NAMES_A_PERIOD.search(heading)
-    return bool(_NAMES_A_COUNT.search(heading)) and not is_rate
+    return bool(_NAMES_A_COUNT.search(heading)) and not _NAMES_A_PERIOD.search(heading)
 
 
 def _end_each_count(

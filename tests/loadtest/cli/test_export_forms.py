@@ -111,7 +111,8 @@ def test_zone_or_unit_of_a_time_is_applied_or_refused(validate, text, rules, exp
         ("req/s max", "50", 50),
         ("requests_per_sec_avg", "50", 50),
         ("RequestsPerSecondMax", "50", 50),
-        ("_value", "50", 50),
+        ("_value", "50", None),
+        ("rate_h", "50", None),
         ("tps", "50 req/s", 50),
         ("count", "3000 req/min", 50),
         ("rpm", "50 req/s", None),
@@ -200,7 +201,7 @@ def test_groups_of_zeros_are_not_dropped_as_decimals(validate, cell, rule):
 
 @pytest.mark.parametrize(
     "heading",
-    ["peak_tps_per_hour", "毎分平均TPS", "5分間平均TPS", "max req/s per day", "tps_min", "rate_h"],
+    ["peak_tps_per_hour", "毎分平均TPS", "5分間平均TPS", "max req/s per day", "tps_min"],
 )
 def test_period_beside_a_rate_per_second_says_only_what_a_row_covers(validate, heading):
     result = validate(f"time,{heading}|10:00,60|10:01,60|10:02,0", f"column.rate={heading}")

@@ -213,6 +213,12 @@ def test_watch_rule_is_refused_with_its_replacement():
     [
         ("count", ("12:00", "12:01"), "req/min", 60),
         ("件数", ("12:00", "13:00"), "req/h", 1),
+        ("Value", ("12:00", "12:01"), "req/min", 60),
+        ("Throughput", ("12:00", "12:01"), "req/min", 60),
+        ("Corporate sales", ("12:00", "12:01"), "req/min", 60),
+        ("HTTPS requests", ("12:00", "12:01"), "req/min", 60),
+        ("hourly rate", ("12:00", "13:00"), "req/h", 1),
+        ("rate per 10 minutes", ("12:00", "12:10"), "req/10min", 6),
         ("n", ("12:00-12:05", "12:05-12:10"), "req/5min", 12),
     ],
 )
@@ -227,7 +233,7 @@ def test_count_needs_its_period(heading, times, unit, peak):
 @pytest.mark.parametrize(
     ("heading", "rows"),
     [
-        *((each, "12:00,5|12:01,9") for each in ("Value", "Peak TPS", "count/s", "秒間件数")),
+        *((each, "12:00,5|12:01,9") for each in ("Rate", "Peak TPS", "count/s", "秒間件数")),
         ("count", "12:00:00,5|12:00:01,9"),
         ("count per minute", "12:00,300|12:01,540"),
         ("checkout", "12:00,5 req/s|12:01,9 req/s"),
