@@ -18,6 +18,7 @@ from deploy.inputs import values
 from deploy.inputs.tables import vocabulary
 from deploy.inputs.tables.chunks import Chunk, find_unparsed, once_per_value, parse_column
 from deploy.inputs.tables.csv_table import Column, CsvTable, Row
+from deploy.inputs.tables.draft_words import FAILURE
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.tables.records import ABOVE_HEADER, FormattedCell
 from deploy.inputs.tables.seconds import add_microseconds, split_seconds
@@ -146,6 +147,9 @@ class DailyFile:
         is_utc = self.table.units.get("processed_at") in _UTC_UNITS
         is_utc |= self.table.heading("processed_at").endswith("utc")
         self._zone = self.table.zone or (UTC if is_utc else JST)
+        self._code_source: tuple[str, Callable[[str], str]] = "approval_code", _assume_approval
+        if "response_code" in self.table.found:
+            self._code_source = "response_code", _parse_code
         self._has_fees = False
         self._first_signs: dict[str, tuple[bool, int]] = {}
         """By type, whether the first approved row is negative, and its line."""
@@ -244,7 +248,7 @@ class DailyFile:
         if amount < 0 and kind not in CREDIT_TYPES:
             advice = "write a refund as a REFUND, or reverse all signs with --map unit.amount=-1"
             raise row.error(f"amount: a {kind} cannot be negative; {advice}")
-        code = row.parse("response_code", _parse_code) if "response_code" in found else APPROVED
+        code = row.parse(*self._code_source)
         day = row.parse("business_date", parse_business_date) if "business_date" in found else 0
         processed_ms, resolution_ms = self._read_time(row) or _NO_TIME
         message = FileRow(
@@ -276,9 +280,8 @@ class DailyFile:
         for index in itertools.compress(range(count), chunk["original_rrn"]):
             if kinds[index] not in PAYMENT_TYPES:
                 payments[index] = originals[index]
-        codes: list[str | None] = [APPROVED] * count
-        if "response_code" in self.table.found:
-            codes = parse_column(_parse_code, chunk["response_code"])
+        name, parse_code = self._code_source
+        codes = parse_column(parse_code, chunk[name])
         days: list[int | None] = [0] * count
         if "business_date" in self.table.found:
             days = parse_column(parse_business_date, chunk["business_date"])
@@ -463,6 +466,16 @@ def _parse_yen(text: str) -> int:
 
 
 @lru_cache(maxsize=256)
+def _assume_approval(approval_code: str) -> str:
+    """Return the response code of a row in a file without them. Raises `InputError`."""
+    if approval_code and FAILURE.search(approval_code.casefold()):
+        raise InputError(
+            f"{quote(approval_code)} is no approval; read the column with the row's result as "
+            "response_code, or leave out such rows with a skip rule"
+        )
+    return APPROVED
+
+
 def _parse_code(text: str) -> str:
     """Parse a response code, restoring a leading zero that a spreadsheet has dropped."""
     code = re.sub(r"^'|\.0+$", "", values.clean(text).upper())

@@ -51,6 +51,15 @@ DIRECTION: Final = re.compile("debit|credit|dr.?cr|cr.?dr|^d/?c$|sign|messagetyp
 CURRENCY: Final = re.compile("currency|ccy|^curr?$|通貨")
 ZONE: Final = re.compile("timezone|^tz$|タイムゾーン")
 
+OUTCOME: Final = re.compile(
+    "status|^state$|result|outcome|approv|success|captured|ステータス|状態|状況|判定|結果|承認|成否"
+)
+"""Part of a heading under which only a known word of success says that the row counts."""
+SUCCESS: Final = re.compile(
+    "approved|success(ful)?|succeeded|ok|yes|y|true|a|0{2,4}|paid|captured|settled|completed?"
+    "|active|(承認|成功|正常|完了|確定|有効|稼働中|営業中)(済み?)?"
+)
+COUNT: Final = re.compile("^count$|件数")
 FAILURE: Final = re.compile(
     "declined?|denied|rejected|refused|fail(ed|ure)|error|timeout|test|inactive|terminated"
     "|suspended|[未不]承認|否認|拒否|(取引|決済)?失敗|不成立|エラー|テスト|練習|無効|解約|閉店"

@@ -256,11 +256,13 @@ class Proposer:
             return values <= YEN_WORDS
         if words.ZONE.search(heading):
             return all(re.fullmatch(JAPAN_TIME, each) for each in values)
+        if words.OUTCOME.search(heading):  # `_note_cells` has ruled out an undone sale
+            return all(words.SUCCESS.fullmatch(e) or words.UNDONE.fullmatch(e) for e in values)
+        if words.COUNT.search(heading):
+            return values <= {"1"}
         if any(quote(each) != repr(each) for each in values):  # such as a card number
             return False
         if any(words.OTHER_UNIT.fullmatch(e) or words.FAILURE.search(e) for e in values):
-            return False
-        if "ng" in values:  # not in `FAILURE`, because under a country's heading it is Nigeria
             return False
         # If no result is read, the code of the only refund may be its decline.
         has_codes = len(values) > 1 and max(map(len, values)) <= _MAX_CODE_CHARS

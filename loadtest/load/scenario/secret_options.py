@@ -45,7 +45,7 @@ def list_spellings(value: object) -> Iterator[str]:
     if isinstance(value, list | tuple):
         for item in value:
             yield from list_spellings(item)
-    elif value is not None and not isinstance(value, bool):
+    elif value and value is not True:  # hiding a 0 would only garble other numbers
         text = value.decode(errors="replace") if isinstance(value, bytes) else str(value)
         if text.strip():
             yield from (text, " ".join(text.split()), repr(text)[1:-1])

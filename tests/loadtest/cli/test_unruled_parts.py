@@ -50,6 +50,13 @@ def follow_advice(*options, file="in.csv"):
     return result
 
 
+@pytest.mark.parametrize(("cell", "is_valid"), [("DECLINED", False), ("A1B2C3", True), ("", True)])
+def test_decline_in_place_of_an_approval_code_is_no_approval(cell, is_valid):
+    write(DAILY, f"approval_code|100001|{cell}|100003|100004")
+    result = validate()
+    assert (result["valid"], "is no approval" in result["message"]) == (is_valid, not is_valid)
+
+
 def totals(result):
     assert result["valid"], result["message"]
     return {kind: tuple(each.values()) for kind, each in result["summary"]["totals"].items()}
@@ -113,6 +120,9 @@ def test_harmless_column_is_refused_until_the_advised_command_has_run(table, col
         (REPLAY, "状態|取消済み|取消済み|取消済み|取消済み"),
         (REPLAY, "状態|未承認|未承認|未承認|未承認"),
         (DAILY, "判定|NG|NG|NG|NG"),
+        (DAILY, "approved|false|false|false|false"),
+        (DAILY, "Status|Pending|Pending|Pending|Pending"),
+        (REPLAY, "count|3|3|3|3"),
         (REPLAY, "Result|Approved 465714|Referred|Approved 465716|Approved 465717"),
         (CLOCK, "x|2026-12-26|2026-12-26|2026-12-27|2026-12-27"),
         (("time,amount", "0,45", "1,3"), "memo|600|000"),
