@@ -57,7 +57,7 @@ OUTCOME: Final = re.compile(
 """Part of a heading under which only a known word of success says that the row counts."""
 SUCCESS: Final = re.compile(
     "approved|success(ful)?|succeeded|ok|yes|y|true|a|0{2,4}|paid|captured|settled|completed?"
-    "|active|(承認|成功|正常|完了|確定|有効|稼働中|営業中)(済み?)?"
+    "|active|(取引|決済|売上)?(承認|成功|正常|完了|確定)(済み?)?|有効|(稼働|営業|契約)中"
 )
 COUNT: Final = re.compile("^count$|件数")
 FAILURE: Final = re.compile(

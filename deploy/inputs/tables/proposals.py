@@ -256,7 +256,8 @@ class Proposer:
             return values <= YEN_WORDS
         if words.ZONE.search(heading):
             return all(re.fullmatch(JAPAN_TIME, each) for each in values)
-        if words.OUTCOME.search(heading):  # `_note_cells` has ruled out an undone sale
+        if words.OUTCOME.search(heading) and "rate" not in self._known:
+            # `_note_cells` has ruled out an undone sale.
             return all(words.SUCCESS.fullmatch(e) or words.UNDONE.fullmatch(e) for e in values)
         if words.COUNT.search(heading):
             return values <= {"1"}
