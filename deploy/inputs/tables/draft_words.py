@@ -66,7 +66,7 @@ FAILURE: Final = re.compile(
 )
 UNDONE: Final = re.compile(
     "refund(ed)?|void(ed)?|revers(al|ed)|cancel(l?ed)?|chargeback"
-    "|(取消|返品|返金|キャンセル)(済み?)?"
+    "|(取消|返品|返金|キャンセル)(済み?|完了)?"
 )
 OTHER_UNIT: Final = re.compile(
     "usd|eur|gbp|cny|krw|[千万]円|百万円|銭|.*/(min|h|分|時間?)|[rt]pm|utc|gmt"
