@@ -84,6 +84,11 @@ class Judge:
         model = self._model
         return [each for each in model.payments.values() if each.id[:5] == model.prefix]
 
+    @property
+    def _pending(self):
+        """The payments that are still being retried."""
+        return {e.id for e in self._payments if not (e.is_answered or e.is_abandoned)}
+
     def _note_harms(self):
         self._latest = self._find_harms()
 
@@ -138,7 +143,11 @@ class Judge:
             yield from (f"1: passed with {count} {name}" for name, count in harms.items())
             yield from (f"1: passed, but it {flaw}" for flaw in self._list_claimed_flaws(result))
             yield from (f"1: passed with {each}" for each in self._list_claimed_outages(result))
-        if ruling == "fail" and not (case.flaws & FLAWS.keys() or self._has_long_outage):
+        # An obstacle does harm if it answers the retry of a lost reply, which then never ends.
+        is_stuck = case.flaws and self._pending
+        if ruling == "fail" and not (
+            case.flaws & FLAWS.keys() or self._has_long_outage or is_stuck
+        ):
             yield "2: failed without a flaw"
         if self.is_sound and harms:
             yield f"the model is wrong: it is sound, but has {harms}"
@@ -150,10 +159,10 @@ class Judge:
 
     def _count_errors(self, deadline_s):
         """Count the payments to which a drill's default limit applies."""
-        if self._case.policy == "give up":  # its errors are all refusals, with their own limit
-            return 0
         count = 0
         for each in self._payments:
+            if self._case.policy == "give up" and not each.original:
+                continue  # it can only be refused, which has its own limit; a follow-up is retried
             has_timed_out = each.is_abandoned or each.answered_s - each.sent_s > deadline_s
             is_refused = not each.is_told_approved
             count += has_timed_out or (is_refused and not self._case.allows_refusals)
@@ -193,7 +202,7 @@ class Judge:
             result["listing"]["unknown_charges"] > 0
         )
         # A payment that is still being retried at the end is an unknown outcome, and fails as one.
-        pending = {e.id for e in self._payments if not (e.is_answered or e.is_abandoned)}
+        pending = self._pending
         if len(pending) != (result.get("figures") or {}).get("unknown_at_end"):
             pending = set()
         for finding in result["findings"]:
@@ -208,7 +217,7 @@ class Judge:
             if not is_right:
                 yield f"{name} counts {count}, and the model {harms[name]}"
         if impact := result.get("impact"):
-            refused = sum(not each.is_told_approved for each in self._payments)
+            refused = sum(not each.is_told_approved for each in self._payments) - len(pending)
             for name, count in {"customers": len(self._payments), "turned_away": refused}.items():
                 if impact[name] != count:
                     yield f"{name} is {impact[name]}, and in the model {count}"
