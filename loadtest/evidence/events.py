@@ -136,8 +136,8 @@ class Observed(Event, frozen=True, tag="observed"):
 class Healed(Event, frozen=True, tag="healed"):
     """Event: a fault was healed on one of its targets.
 
-    `began_ms` is when the repair started. It is None before evidence format 7, and for a fault that
-    ends by itself.
+    `began_ms` is when the repair started. It is None before evidence format 7, and for an overload,
+    which fades.
     """
 
     id: int

@@ -53,7 +53,8 @@ class StarveCpu(Step, frozen=True, tag="busy"):
                 context.cluster.resume(running)
             context.cluster.sleep(for_ms / 1000)
         context.log.add(Observed("busy", target, paused))
-        context.log.add(Healed(number, target))
+        # With the exact time, the last pause does not look like an outage that a repair ended.
+        context.log.add(Healed(number, target, began_ms=context.cluster.now_ms()))
 
 
 class PeakMemory(Step, frozen=True, tag="peak-memory"):

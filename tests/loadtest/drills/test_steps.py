@@ -33,6 +33,7 @@ from loadtest.drills.steps.replication import Await, AwaitInSync
 from loadtest.drills.steps.resources import StarveCpu
 from loadtest.drills.steps.service import Alarm, Services
 from loadtest.drills.verdict.result import RunSummary, summarise_events
+from loadtest.evidence.downtime import DowntimeEnd, ended_by
 from loadtest.evidence.events import Admitted, CheckFailed, EventLog, ServicesProbed, sentence
 from loadtest.load.generator import GeneratorFailed
 from loadtest.runs.progress import CurrentStep
@@ -246,6 +247,13 @@ def test_cpu_starvation_step_resumes_all_processes_even_if_interrupted(
     with pytest.raises(KeyboardInterrupt):
         StarveCpu(for_s=0.01)(harness.context)
     assert harness.cluster.take_actions() == ["resume a1 a2"]
+
+
+def test_last_pause_of_cpu_starvation_is_no_outage_that_a_repair_ended(harness):
+    StarveCpu(for_s=20)(harness.context)
+    events, end_ms = harness.log.events, harness.cluster.now_ms()
+    assert ended_by(end_ms - 3_000, 1_500, events) is DowntimeEnd.ITSELF
+    assert ended_by(end_ms - 3_000, 3_100, events) is DowntimeEnd.REPAIR
 
 
 # --- conditions that steps wait for ---------------------------------------------------------------
