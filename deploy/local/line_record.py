@@ -43,7 +43,7 @@ class LineRecord(msgspec.Struct, frozen=True):
                     "refunds and reversals a test acquirer of that name would consume: give the "
                     "test cluster another name"
                 )
-        has_lost_lines = bool(self.real) and not topology.real_acquirers
+        has_lost_lines = bool(self.real) and not topology.acquirers
         if has_lost_lines and set(topology.without_acquirer) != set(SERVICES):
             raise ClusterError(
                 f"the ledger of {cluster} has used the real acquirer "

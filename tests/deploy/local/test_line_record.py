@@ -55,12 +55,13 @@ def machine(tmp_path):
     return Machine(tmp_path)
 
 
-def test_ledger_loses_its_last_real_acquirer_only_if_every_card_service_is_exempt(machine):
+def test_ledger_loses_its_last_acquirer_only_if_every_card_service_is_exempt(machine):
     machine.up(REAL)
     for exempt in ((), ("CREDIT",)):
         with pytest.raises(ClusterError, match="without_acquirer"):
             machine.up(replace(NONE, without_acquirer=exempt), allow=True)
     machine.up(EXEMPT)
+    machine.up(replace(TEST, acquirers=(replace(TEST.acquirers[0], name="trial"),)))
     machine.up(REAL)
 
 
