@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -95,7 +94,8 @@ def test_X8_hosts_that_boot_while_the_last_site_is_unreachable_approve_nothing(t
         lab.await_success("osaka-3", "true")
         rejoined = lab.json("site", "rejoin")
         assert (sorted(rejoined["reinitialised"]), rejoined["unlisted"]) == (["a1", "a2", "a3"], [])
-        assert not Path(rejoined["lost_file"]).read_text(), "site a has approved nothing"
+        assert rejoined["lost"].startswith("0 settlements"), "site a has approved nothing"
+        lab.shell(f"test -f {rejoined['lost_file']} -a ! -s {rejoined['lost_file']}")
         lab.await_healthy()
         key = json.loads(approved_by_b.stdout)["key"]
         assert lab.json("inquire", key)["reply"]["response_code"] == "00"
