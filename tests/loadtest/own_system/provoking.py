@@ -1,7 +1,9 @@
 """Runs the real terminals, pool and verdict of `retries` in this process."""
 
 import asyncio
+import math
 import sys
+import time
 from itertools import count
 
 import pytest
@@ -78,8 +80,15 @@ async def send(plan):
     results = count(1)
     enough = asyncio.Future()
 
+    # Follow-ups wait for `settle_s`, but a busy machine sends its overdue payments in one burst.
+    settle_s = plan.system.file.settle_s
+    settled_s = math.inf
+
     def count_result(*_):
-        if next(results) == PAYMENTS:
+        nonlocal settled_s
+        if (number := next(results)) == PAYMENTS // 2:
+            settled_s = time.monotonic() + 2 * settle_s
+        if number >= PAYMENTS and time.monotonic() >= settled_s and not enough.done():
             enough.set_result(None)
 
     loop = TerminalLoop(plan, None, lines.append, count_result)

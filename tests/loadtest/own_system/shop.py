@@ -23,6 +23,7 @@ from tests.loadtest.own_system.short_waits import shorten_waits
 TAG = "ABCDEFGH"
 PREFIX = TAG[:5]
 
+# BOOK is absolute, because a call that hangs can outlive its test's working directory.
 SOURCE = """\
 import os
 import threading
@@ -31,17 +32,17 @@ from pathlib import Path
 
 from loadtest.client.system import Commands, Outcome, System
 
-LOCK = threading.Lock()
-SEEN = set()
+LOCK, SEEN = threading.Lock(), set()
+BOOK = Path(os.environ.get("ACCOUNT") or Path(__file__).parent, "book").absolute()
 
 
 def book(id_, amount):
-    with open("book", "a") as file:
+    with open(BOOK, "a") as file:
         file.write(f"{id_} {amount}\\n")
 
 
 def read_book():
-    lines = Path("book").read_text().split("\\n")[:-1] if os.path.exists("book") else []
+    lines = BOOK.read_text().split("\\n")[:-1] if BOOK.exists() else []
     return [(line.split()[0], int(line.split()[1])) for line in lines]
 
 
