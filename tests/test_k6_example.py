@@ -114,7 +114,9 @@ def test_sales_settle_once_through_the_loss_of_the_leader(cluster, leader, k6, f
                 cluster.resume([leader.node])
     assert status == 0, output
     assert counts["retries"] > 0
-    assert count_settled(cluster) - before == counts["iterations"]
+    # The resumed leader reports its old count until it learns that it was deposed.
+    successor = leading(cluster, lambda now: now.epoch > leader.epoch)
+    assert successor.settled - before == counts["iterations"]
 
 
 @pytest.mark.parametrize(

@@ -134,6 +134,6 @@ def test_load_of_an_asynchronous_client_is_verified(shop):
 @pytest.mark.soak
 def test_blocking_method_is_named_and_fails_no_limit_of_the_system(shop):
     shop.write("async def pay(self, payment): return time.sleep(0.04) or Outcome.APPROVED")
-    done, result = shop.load("--rate", 20, "--duration", 3, "--max-p99-ms", 30)
+    done, result = shop.load("--rate", 20, "--duration", 3, "--max-p99-ms", 30, "--no-verify")
     assert result["ruling"] == "inconclusive"
     assert "your method pay blocked the event loop" in done.stderr.splitlines()[-1]

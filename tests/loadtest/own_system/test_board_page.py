@@ -23,7 +23,8 @@ def test_rows_follow_the_drills_and_the_listings_that_were_named(shop):
     shop.shorten_quiet_period()
 
     def operate(name, *options):
-        text = shop.write_drill(hold_s=0).read_text().replace('"down"', f'"{name}"')
+        written = shop.write_drill(hold_s=0, limit="max_downtime_ms = 30000")
+        text = written.read_text().replace('"down"', f'"{name}"')
         (drill := shop.folder / f"{name}.toml").write_text(text)
         target = "--system", shop.path, "--confirm=shop"
         done = shop.run("drill", "run", drill, *target, "--json", *options)
