@@ -27,6 +27,7 @@ from loadtest.evidence.events import (
     Steady,
 )
 from loadtest.evidence.overload import OverloadResult
+from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit, Usage
 from loadtest.verdicts.checks import MeasuredCheck, Status
@@ -81,7 +82,19 @@ def decide_checks(
         return checks, limit
     useful = (spare for spare, metrics in _AFFECTED.items() if missed & metrics)
     checks, source = allow_for_delay(checks, (estimate(each)[0] for each in useful))
+    if usage and usage.queued_ms and _has_backlog_for_threads(run):
+        # Such a client decides the rate and the latency, whatever the system could do.
+        measurable = (each for each in checks if each.value is not None)
+        unknown = [replace(each, status=Status.MET, value=math.inf) for each in measurable]
+        checks, client = allow_for_delay(checks, [WithoutDelay(Limit.GENERATOR, unknown)])
+        source = source or client
     return checks, limit or (None if rule(checks) is Ruling.FAIL else source)
+
+
+def _has_backlog_for_threads(run: RecordedRun) -> bool:
+    """Whether calls queued for the client's own threads, with no fault to explain that."""
+    exchanges = (each.exchange for each in run.evidence.history.heard if each.exchange)
+    return not run.has_faults and any(each.queued_ms > SLOW_MS for each in exchanges)
 
 
 def _measure_undelayed(

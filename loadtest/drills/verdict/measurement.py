@@ -109,7 +109,7 @@ class RecordedRun:
     def measure_figures(self, history: History) -> Figures:
         """Compute the figures from the first steady state. Raises `NothingMeasured`."""
         # Without a fault, the longest wait is that of the whole run.
-        disturbed = self.summary.disturbed if self._has_faults else (-math.inf, math.inf)
+        disturbed = self.summary.disturbed if self.has_faults else (-math.inf, math.inf)
         return measure(history, self.summary.steady_ms, disturbed)
 
     def measure_traffic(
@@ -182,10 +182,10 @@ class RecordedRun:
             measured = replace(measured, losses=losses)
         if system:
             situations = judge_situations(
-                self._planned, evidence, has_faults=self._has_faults, system=system
+                self._planned, evidence, has_faults=self.has_faults, system=system
             )
             measured = replace(measured, situations=situations)
-        if self._has_faults or list_states(self.events):
+        if self.has_faults or list_states(self.events):
             return self._with_faults(measured, figures)
         return measured
 
@@ -254,9 +254,9 @@ class RecordedRun:
         return [situation for plan in plans for situation in plan.situations]
 
     @property
-    def _has_faults(self) -> bool:
+    def has_faults(self) -> bool:
         return self.summary.disturbed_from_ms is not None
 
     @property
     def _is_only_provoked(self) -> bool:
-        return bool(self._planned) and self.summary.steady_ms is None and not self._has_faults
+        return bool(self._planned) and self.summary.steady_ms is None and not self.has_faults

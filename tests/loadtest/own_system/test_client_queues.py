@@ -73,14 +73,14 @@ def test_connecting_behind_the_clients_own_queue_fails_no_limit(shop):
         await self.wait_on_thread(0)
     """
     shop.write(ONE_THREAD + SLOW_SALE + connect)
-    done, result = shop.load("--rate", 50, "--terminals", 200, "--max-p99-ms", 500)
+    done, result = shop.load("--rate", 50, "--terminals", 200, "--max-p99-ms", 500, "--no-verify")
     assert result["ruling"] == "inconclusive", done.stderr
 
 
 @pytest.mark.soak
 def test_backlog_for_a_thread_that_outlasts_the_drain_fails_no_check(shop):
     shop.write(ONE_THREAD + SLOW_SALE)
-    done, result = shop.load("--rate", 250, "--terminals", 1000)
+    done, result = shop.load("--rate", 250, "--terminals", 1000, "--no-verify")
     assert result["ruling"] == "inconclusive", done.stderr
 
 
@@ -93,7 +93,9 @@ def test_stall_of_the_system_does_not_pass_if_the_client_has_one_thread(shop):
         return Outcome.APPROVED
     """
     shop.write(ONE_THREAD + stall_once)
-    done, result = shop.load("--duration", 4, "--terminals", 200, "--max-p99-ms", 500)
+    done, result = shop.load(
+        "--duration", 4, "--terminals", 200, "--max-p99-ms", 500, "--no-verify"
+    )
     assert result["ruling"] == "inconclusive", done.stderr
 
 

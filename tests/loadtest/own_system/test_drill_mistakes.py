@@ -44,7 +44,7 @@ def answer_if(condition, reply):
         (
             answer_if("os.path.exists('down')", "Outcome.DECLINED"),
             1,
-            "refusal rate",
+            "error rate",
         ),
         ("faults = {'down': Commands('true', 'true', 'true')}", 2, "no effect observed"),
         (

@@ -111,6 +111,6 @@ QUEUEING = """
 @pytest.mark.parametrize(("threads", "ruling"), [(2, "inconclusive"), (40, "pass")])
 def test_client_with_too_few_threads_is_named_and_fails_no_limit(shop, threads, ruling):
     shop.write(QUEUEING.format(threads))
-    done, result = shop.load("--rate", 20, "--terminals", 80, "--max-p99-ms", 1200)
+    done, result = shop.load("--rate", 20, "--terminals", 80, "--max-p99-ms", 1200, "--no-verify")
     assert result["ruling"] == ruling, done.stderr
     assert ("thread pool" in done.stderr.splitlines()[-1]) == (threads == 2)

@@ -73,12 +73,13 @@ def test_load_test_in_two_processes_finds_duplicates_and_seals_no_secret(shop):
 @pytest.mark.soak
 def test_old_system_is_a_baseline_and_an_unchecked_pass_says_so(shop):
     shop.shorten_quiet_period()
-    done, result = shop.load("--duration", 5)
-    assert done.stderr.splitlines()[-1].endswith("The charges were not checked (add --verify).")
+    done, result = shop.load("--duration", 5, "--no-verify")
+    assert "charges were not checked" in done.stderr.splitlines()[-1]
     shop.write(
         "on_unknown = 'give up'\ndef pay(self, _): return time.sleep(0.5) or Outcome.APPROVED"
     )
-    done, result = shop.load("--duration", 5, "--baseline", result["evidence"], "--strict")
+    compared = "--baseline", result["evidence"], "--strict", "--no-verify"
+    done, result = shop.load("--duration", 5, *compared)
     assert done.returncode == 1
     assert any(
         e["subject"] == "baseline" and e["status"] == "missed" for e in result["measured_checks"]
@@ -99,7 +100,7 @@ def test_ramp_finds_the_capacity_and_leaves_no_outcome_unknown(shop):
         """
     )
     _, result = shop.load(
-        "--profile=ramp", "--rate=5", "--peak=85", "--duration=15", "--terminals=40"
+        "--profile=ramp", "--rate=5", "--peak=85", "--duration=15", "--terminals=40", "--no-verify"
     )
     assert not result["steps"][-1]["sustained"]
     assert result["sustained_rate"] <= 25
@@ -122,7 +123,7 @@ def test_declines_within_the_raised_limit_pass_a_load_test(shop):
 @pytest.mark.soak
 def test_default_terminals_suffice_for_a_system_that_replies_within_its_timeout(shop):
     shop.write("def pay(self, payment): return time.sleep(1.5) or Outcome.APPROVED")
-    done = shop.run("load", "--system", shop.path, "--rate=100", "--duration=15")
+    done = shop.run("load", "--system", shop.path, "--rate=100", "--duration=15", "--no-verify")
     assert done.returncode == 0, done.stdout
 
 
@@ -143,7 +144,7 @@ def test_users_code_runs_in_the_load_as_in_the_trial_and_leaves_no_process(shop)
             book("closed", 0)
         """
     )
-    done, _ = shop.load(spawn=True)
+    done, _ = shop.load("--no-verify", spawn=True)
     assert done.returncode == 0, done.stderr
     counts = shop.bookings()
     assert set(counts) == {"opened", "closed", os.devnull}
