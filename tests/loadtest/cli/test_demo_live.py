@@ -93,7 +93,7 @@ def test_time_limit_ends_the_demo_with_a_verdict(checkout):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("stage", ["starting the nodes", "Repairing the cluster", "exporting"])
+@pytest.mark.parametrize("stage", ["starting the nodes", "Repairing the cluster", "reading this"])
 def test_early_or_second_interrupt_leaves_nothing_running(checkout, stage):
     with live_demo(checkout, SMALL) as demo:
         if stage != "starting the nodes":

@@ -48,7 +48,7 @@ def test_restart_in_flight_does_not_spoil_the_repair(checkout):
             demo.process.send_signal(signal.SIGINT)
             until(lambda: cluster.pid("a2"))
             restart.end(signal.SIGCONT)
-        demo.read_until("exporting")
+        demo.read_until("reading this")
         assert "incomplete" not in demo.output, demo.output
         assert demo.end(None) == 0
     assert not list_leftovers(checkout)
