@@ -179,7 +179,8 @@ class LoadControl:
             last = self.next_second()
             raise DrillFailed(
                 f"the requested {self.base_rate:g} requests/s were not reached ({last.rate:.0f} "
-                f"served and {last.refused} refused in the last second); {self.rate_remedy}"
+                f"served and {last.refused} refused in the last second, with a p50 of "
+                f"{last.p50_ms:,.0f} ms); {self.rate_remedy}"
             )
         self._log.add(LoadFitted(self.base_rate, self.base_rate, self.base_rate, self.added))
 
