@@ -74,7 +74,9 @@ def test_load_test_in_two_processes_finds_duplicates_and_seals_no_secret(shop):
 def test_old_system_is_a_baseline_and_an_unchecked_pass_says_so(shop):
     shop.shorten_quiet_period()
     done, result = shop.load("--duration", 5, "--no-verify")
-    assert "charges were not checked" in done.stderr.splitlines()[-1]
+    assert done.stderr.splitlines()[-1].endswith(
+        "The charges were not checked (--no-verify was given)."
+    )
     shop.write(
         "on_unknown = 'give up'\ndef pay(self, _): return time.sleep(0.5) or Outcome.APPROVED"
     )
