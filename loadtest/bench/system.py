@@ -10,7 +10,6 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
 from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
@@ -64,28 +63,19 @@ class Measurement(msgspec.Struct, frozen=True):
     added_p50_ms: float | None
 
 
-@cache
-def _list_unchecked_options(python: str) -> list[str]:
-    """Return the option for clients that book nothing. A baseline up to 0.9.0 needs none."""
-    command = [python, "-P", "-c", "import kessai; kessai.main(['load', '--help'])"]
-    usage = subprocess.run(command, capture_output=True, text=True, check=False).stdout
-    return ["--no-verify"] if "--no-verify" in usage else []
-
-
 def list_cases(rate: float, run_s: float, baseline: Path | None) -> Iterator[Case]:
     """Yield the cases that can run here. Each command ends by itself soon after `run_s`."""
     duration = f"{run_s + 5:.0f}s"
 
     def load(python: str, *options: str) -> list[str]:
         command = [python, "-c", _WITH_STATE_HERE, "load", "--duration", duration, *options]
-        return [*command, *_list_unchecked_options(python), "--system"]
+        return [*command, "--no-verify", "--system"]  # the clients book nothing
 
     def with_baseline(name: str, source: str, *options: str) -> Iterator[Case]:
         own_s = 0.0 if name == EMPTY else None
         yield Case(name, load(sys.executable, *options), source, own_s)
-        if baseline:  # which may be from before `kessai` exported these names
+        if baseline:
             command = load(str(baseline.absolute() / ".venv/bin/python"), *options)
-            source = source.replace("from kessai import", "from loadtest.client.system import")
             yield Case(name + BASELINE, command, source, own_s)
 
     yield from with_baseline(EMPTY, clients.EMPTY, f"--rate={rate}")
