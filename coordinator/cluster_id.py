@@ -29,7 +29,7 @@ class ClusterIdFile:
             text = self.path.read_text("ascii").strip()
         except FileNotFoundError:
             return ""
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return UNKNOWN
         return text if text and text.isprintable() else UNKNOWN
 

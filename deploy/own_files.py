@@ -97,7 +97,7 @@ def _read_checksums(file: Path) -> set[str]:
     real = file.resolve()
     try:
         lines = os.fsdecode(real.with_name(CHECKSUMS).read_bytes()).splitlines()
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return set()
     entries = (line.partition("  ") for line in lines)
     return {checksum for checksum, _, name in entries if name == real.name}

@@ -44,7 +44,7 @@ def hand_back(state: Path = STATE, project: Path = PROJECT) -> None:
     """
     try:
         user, group = int(os.environ["SUDO_UID"]), int(os.environ["SUDO_GID"])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return
     if os.geteuid() != 0 or user == 0:
         return

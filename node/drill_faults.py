@@ -50,6 +50,6 @@ def _read_fault(path: str) -> tuple[int, int]:
             text = file.read(_MAX_CHARACTERS + 1)
             if len(text) <= _MAX_CHARACTERS:
                 return int(text), os.fstat(file.fileno()).st_mtime_ns
-    except (OSError, ValueError):  # a node must never fail because of this feature
+    except OSError, ValueError:  # a node must never fail because of this feature
         pass
     return 0, 0

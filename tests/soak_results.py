@@ -69,7 +69,7 @@ def read_results(file: Path) -> list[Result]:
     for number, line in enumerate(lines, 1):
         try:
             results.append(msgspec.json.decode(line, type=Result))
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             raise UnusableResultsError(f"{file}:{number} is not a test's result") from None
     if is_cut:
         os.truncate(file, len(content) - len(rest))

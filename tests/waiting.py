@@ -24,7 +24,7 @@ def _next_pause_s(deadline: float, shortest_s: float) -> float:
     return min(max(shortest_s, waited_s / 10), 10 * shortest_s)
 
 
-def until(look: Callable[[], T | None], what: str = "it happens") -> T:
+def until[T](look: Callable[[], T | None], what: str = "it happens") -> T:
     """Poll `look` until it returns a true value, and return that. `what` names the condition."""
     deadline = time.monotonic() + LIMIT_S
     while not (found := look()):
@@ -33,7 +33,7 @@ def until(look: Callable[[], T | None], what: str = "it happens") -> T:
     return found
 
 
-async def until_async(
+async def until_async[T](
     look: Callable[[], Awaitable[T | None] | T | None], what: str = "it happens"
 ) -> T:
     """Like `until`, without blocking the event loop. `look` may be a coroutine function."""

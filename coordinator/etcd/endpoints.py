@@ -12,7 +12,7 @@ import contextlib
 import math
 import random
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, TypeVar
 
 import grpc
 import grpc.aio
@@ -96,7 +96,7 @@ MAX_HEDGE_FACTOR: Final = 4
 """While health checks are slow, the current member gets up to this multiple of its usual time."""
 
 
-class MemberSelector(Generic[M]):
+class MemberSelector[M]:
     """Chooses the etcd member to use, and fails over when it stops responding.
 
     `check_health` returns or raises `EtcdRequestError` in bounded time. The other
@@ -252,7 +252,9 @@ class MemberSelector(Generic[M]):
             self.switched = self._loop.create_future()
 
 
-async def _first_healthy(checks: dict[asyncio.Task[None], M], within_s: float | None) -> M | None:
+async def _first_healthy[M](
+    checks: dict[asyncio.Task[None], M], within_s: float | None
+) -> M | None:
     """Return the first etcd member to pass its health check; None if none does in time."""
     waiting = set(checks)
     with contextlib.suppress(TimeoutError):
@@ -268,7 +270,7 @@ async def _first_healthy(checks: dict[asyncio.Task[None], M], within_s: float | 
     return None
 
 
-def _consume_exception(search: asyncio.Task[M]) -> None:
+def _consume_exception[M](search: asyncio.Task[M]) -> None:
     """Retrieve a finished task's exception, so that asyncio does not log it as unhandled."""
     if not search.cancelled():
         search.exception()

@@ -24,7 +24,7 @@ class SettingsError(ValueError):
     """A settings file that cannot be used; the message names the file and the key."""
 
 
-def read(path: Path, of: type[Settings]) -> Settings:
+def read[Settings: msgspec.Struct](path: Path, of: type[Settings]) -> Settings:
     """Parse a JSON settings file. Raises `SettingsError` with the file name and the cause."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=of)

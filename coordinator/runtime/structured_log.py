@@ -70,7 +70,7 @@ class StructuredLog:
                     return False
                 self._torn = True
                 rest = rest[written:]
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         self._torn = False
         return True

@@ -46,6 +46,6 @@ def _describe_files(folder: Path) -> dict[str, str]:
     for name in (CERTIFICATE, *BUNDLES):
         try:
             found[name] = " and ".join(map(describe_certificate, read_certificates(folder / name)))
-        except (CertificateError, ValueError):
+        except CertificateError, ValueError:
             found[name] = "missing or unreadable"
     return found

@@ -326,7 +326,7 @@ async def resolves_quickly(address: str, connect_timeout_s: float) -> bool:
     try:
         async with asyncio.timeout(connect_timeout_s / 4):
             await loop.getaddrinfo(*split_address(address), type=socket.SOCK_STREAM)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

@@ -107,7 +107,7 @@ def read_identity(certificate: x509.Certificate) -> Identity:
         (found,) = names.get_values_for_type(x509.UniformResourceIdentifier)
         _, cluster, role, name = found.replace("://", "/", 1).split("/", 3)
         known = Role(role)
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         subject = format_name(certificate.subject)
         raise CertificateError(
             f"{subject}: expected one URI SAN of the form spiffe://CLUSTER/ROLE/NAME"

@@ -90,7 +90,7 @@ def is_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Certi
     for authority in authorities:
         try:
             certificate.verify_directly_issued_by(authority)
-        except (InvalidSignature, TypeError, ValueError):
+        except InvalidSignature, TypeError, ValueError:
             continue
         return True
     return False

@@ -198,7 +198,7 @@ def encode_record(record: Head | Manifest | Catalogue) -> bytes:
     return msgspec.json.encode(_Envelope(zlib.crc32(content), msgspec.Raw(content)))
 
 
-def decode_record(content: bytes, kind: type[T]) -> T:
+def decode_record[T](content: bytes, kind: type[T]) -> T:
     """Decodes the result of `encode_record`. Raises `ValueError`."""
     envelope = msgspec.json.decode(content, type=_Envelope)
     if zlib.crc32(envelope.record) != envelope.crc32:

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 T = TypeVar("T")
 
 
-class DaemonCall(Generic[T]):
+class DaemonCall[T]:
     """A call in a daemon thread. Unlike an executor's, it does not delay the process's exit."""
 
     def __init__(self, function: Callable[[], T]) -> None:

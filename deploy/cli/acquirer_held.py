@@ -202,7 +202,7 @@ def _check_cluster(control: Control, selection: _Selection) -> None:
         raise ClusterError(f"no acquirer is named {selection.acquirer!r}; the cluster has {known}")
 
 
-def _read(control: Control, kind: type[T]) -> Iterator[T]:
+def _read[T](control: Control, kind: type[T]) -> Iterator[T]:
     """Yield the ledger's `HeldMessage`s or `PastDecision`s."""
     lines = control.read_held(decisions=kind is PastDecision)
     return map(msgspec.json.Decoder(kind).decode, lines)

@@ -51,7 +51,7 @@ def operator() -> str:
     """The `user@host` that runs this command."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         user = f"uid-{os.getuid()}"
     return f"{user}@{socket.gethostname()}".replace("/", "-")
 

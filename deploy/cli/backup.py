@@ -249,7 +249,7 @@ def _try_pass(archiver: Archiver) -> tuple[Literal["done", "skipped", "failed"],
     return "done", ""
 
 
-def _call_until_signal(
+def _call_until_signal[T](
     work: Callable[[], T],
     service: BackupService | Archiver,
     on_abandon: Callable[[], int] = lambda: 1,

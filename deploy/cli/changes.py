@@ -38,7 +38,7 @@ def changes_cluster(check_with: str) -> Callable[[_Callback], _Callback]:
             with patience.patiently(report=partial(click.echo, err=True)) as command:
                 try:
                     callback(*arguments, **params)
-                except (KeyboardInterrupt, click.Abort):
+                except KeyboardInterrupt, click.Abort:
                     answer = _describe_effect(command, check_with, params)
                     click.echo(f"\n{answer}", err=True)
                     raise click.Abort(answer) from None

@@ -211,7 +211,7 @@ def _up_here(topology: Topology, consent: Consent, as_json: bool) -> None:
         resumed = resume_frozen(cluster, progress_printer(as_json))
         try:
             _start_cluster(cluster, consent)
-        except (EtcdDegraded, DiskFull):
+        except EtcdDegraded, DiskFull:
             if cluster.running():
                 started.mark_up(cluster.root)
             raise

@@ -82,7 +82,7 @@ class Choice(click.Choice[str]):
         )
 
 
-def _parse_or_usage_error(
+def _parse_or_usage_error[T](
     parse: Callable[[str], _T],
     value: object,
     param: click.Parameter | None,
@@ -90,7 +90,7 @@ def _parse_or_usage_error(
 ) -> _T:
     """Parses a command-line value, and turns a `ValueError` into `click.BadParameter`."""
     try:
-        return parse(value) if isinstance(value, str) else cast(_T, value)
+        return parse(value) if isinstance(value, str) else cast(T, value)
     except ValueError as problem:
         raise click.BadParameter(str(problem), ctx, param) from problem
 

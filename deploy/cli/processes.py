@@ -91,7 +91,7 @@ def _warn_of_cooldown(cluster: Cluster, names: Sequence[str]) -> None:
         return
     try:
         wait_ms = predict_cooldown_ms(cluster.view(), processes)
-    except (CertificateError, ClusterError, OSError):
+    except CertificateError, ClusterError, OSError:
         return  # a cluster whose status cannot be read must still be stoppable
     if wait_ms:
         click.echo(

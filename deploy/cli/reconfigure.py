@@ -92,7 +92,7 @@ def reconfigure(
                 cluster_of(plan.current, as_json), timeout_s, allow_downtime, report
             )
             record.run(plan, runner.run, report)
-    except (click.ClickException, KeyboardInterrupt):
+    except click.ClickException, KeyboardInterrupt:
         click.echo("The change is unfinished: the same command resumes it.", err=True)
         raise
     if not new.hosts:

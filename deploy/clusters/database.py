@@ -115,7 +115,7 @@ def member_status(server: DatabaseServer, timeout_s: float = 1.0) -> PatroniMemb
         with closing(http.client.HTTPConnection(server.api, timeout=timeout_s)) as connection:
             connection.request("GET", "/patroni")
             return msgspec.json.decode(connection.getresponse().read(), type=PatroniMember)
-    except (OSError, http.client.HTTPException, msgspec.MsgspecError):
+    except OSError, http.client.HTTPException, msgspec.MsgspecError:
         return None
 
 

@@ -72,7 +72,7 @@ def diagnose(client: str, tls: Credentials | None = None, timeout_s: float = 1.0
         try:
             connection.request("GET", "/metrics")
             metrics = connection.getresponse().read().decode(errors="replace")
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             metrics = ""
             connection.close()  # the next request reopens it
         problem = _problem_in(_exchange(connection, "GET", "/health"))

@@ -101,7 +101,9 @@ def patiently(
         _CURRENT.reset(token)
 
 
-def repeat(request: Callable[[], _Result], errors: type[EtcdRequestError] = Unavailable) -> _Result:
+def repeat[Result](
+    request: Callable[[], _Result], errors: type[EtcdRequestError] = Unavailable
+) -> _Result:
     """Repeat an idempotent, blocking request to etcd while it raises `errors` and time remains."""
     patience = current()
     while True:

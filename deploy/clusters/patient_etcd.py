@@ -98,7 +98,7 @@ class PatientEtcd:
                 outcome, is_repeat = await self._write(
                     [*guards, guard], [*then, receipt], [*otherwise, Get(key)]
                 )
-            except (Unavailable, Refused):
+            except Unavailable, Refused:
                 self._patience.effect = effect_before
                 raise
             if outcome.succeeded:

@@ -113,7 +113,7 @@ class Ssh:
         _close_control_sockets(self._sockets)
 
 
-def on_each(hosts: Iterable[Host], action: Callable[[Host], T]) -> dict[Host, T]:
+def on_each[T](hosts: Iterable[Host], action: Callable[[Host], T]) -> dict[Host, T]:
     """Runs `action` for all hosts in parallel, then raises one `ClusterError` for all failures."""
     hosts = list(hosts)
     with ThreadPoolExecutor(len(hosts) or 1) as pool:

@@ -78,7 +78,7 @@ def _find_in_piece(piece: str, redactor: Redactor, *, is_json: bool) -> Iterator
         yield "binary data, which cannot be searched"
     try:
         document = json.loads(piece) if is_json else piece.removesuffix("\n")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = piece
     yield from redactor.find_in_document(document)
 

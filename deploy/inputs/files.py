@@ -31,7 +31,7 @@ _BOMS: Final = (
 )
 
 
-def load(path: Path, kind: type[_T]) -> _T:
+def load[T](path: Path, kind: type[_T]) -> _T:
     """Read a TOML file into the msgspec struct `kind`. Raises `InputError`."""
     table = read_toml(path)
     with naming(path):

@@ -69,7 +69,7 @@ def unknown_key(table: str, name: str, valid: Collection[str]) -> InvalidKeyErro
     return error
 
 
-def convert(raw: object, kind: type[_T], key: str = "") -> _T:
+def convert[T](raw: object, kind: type[_T], key: str = "") -> _T:
     """Convert a raw TOML value to a declared type. Raises `InputError` with every bad key."""
     try:
         return msgspec.convert(_coerce(raw, _type_info(kind), key), kind)
@@ -78,7 +78,9 @@ def convert(raw: object, kind: type[_T], key: str = "") -> _T:
         raise _error((key + below.rstrip("`")).lstrip("."), reason) from problem
 
 
-def convert_readable(raw: object, kind: type[_T], dispensable: Collection[str] = ()) -> _T | None:
+def convert_readable[T](
+    raw: object, kind: type[_T], dispensable: Collection[str] = ()
+) -> _T | None:
     """Convert what is readable of a table that `convert` rejected, to look for further errors.
 
     A misspelt key counts as the right one, and other unknown keys are left out. So are invalid

@@ -173,7 +173,7 @@ def parse_choice(text: str, known: Iterable[str]) -> str:
     )
 
 
-def parse_enum(text: str, members: Iterable[_E]) -> _E:
+def parse_enum[E: Enum](text: str, members: Iterable[_E]) -> _E:
     """Return the member that `text` names. `members` is an enum or some of its members."""
     named = {each.name.lower().replace("_", "-"): each for each in members}
     return named[parse_choice(text, named)]

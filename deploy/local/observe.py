@@ -16,7 +16,7 @@ def is_suspended(pid: int) -> bool:
     """Whether the kernel reports the process as stopped by a signal."""
     try:
         return b"\nState:\tT" in Path(f"/proc/{pid}/status").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

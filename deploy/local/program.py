@@ -174,7 +174,7 @@ class Program:
         """Reads the process's pid file; None if it is missing or invalid."""
         try:
             return msgspec.json.decode(self._record.read_bytes(), type=ProcessRecord)
-        except (FileNotFoundError, msgspec.MsgspecError):
+        except FileNotFoundError, msgspec.MsgspecError:
             return None  # pid files are written atomically, so a malformed one is not ours
 
 
@@ -238,7 +238,7 @@ def _started(pid: int) -> int | None:
     """When process `pid` started, in clock ticks since boot; None if it is gone or a zombie."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     # The name, in parentheses, may itself hold spaces and parentheses. Fields: man 5 proc.
     fields = stat[stat.rindex(")") + 2 :].split()

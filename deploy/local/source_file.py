@@ -38,7 +38,7 @@ def describe_source_edits(root: Path, stored: Topology) -> str:
         if file.stat().st_mtime_ns == source.modified_ns or source.checksum != _checksum(root):
             return ""
         edited = with_certificates(load(file), root)
-    except (OSError, SettingsError, TopologyError):
+    except OSError, SettingsError, TopologyError:
         return ""
     edits = find_edits(with_certificates(stored, root), edited)
     if not edits or edited.cluster != stored.cluster:

@@ -75,7 +75,7 @@ def compare(old: Registry, new: Registry) -> list[Change]:
     return sorted(changes, key=lambda each: ("remove", "change", "add").index(each.action))
 
 
-def _compare(
+def _compare[T](
     kind: Literal["merchant", "terminal"],
     old: Mapping[str, T],
     new: Mapping[str, T],
@@ -94,7 +94,7 @@ def _compare(
             yield Change("add" if name in new else "remove", kind, name, detail)
 
 
-def _changed_keys(old: Mapping[str, T], new: Mapping[str, T]) -> list[str]:
+def _changed_keys[T](old: Mapping[str, T], new: Mapping[str, T]) -> list[str]:
     """List the keys that were added, removed or changed between two mappings."""
     return [name for name in old.keys() | new.keys() if old.get(name) != new.get(name)]
 
@@ -142,7 +142,7 @@ def split(old: Registry, new: Registry, base: int, message_bytes: int = _PART_BY
     return parts
 
 
-def _changed_shards(
+def _changed_shards[T](
     old: Mapping[str, T], new: Mapping[str, T], shard_of: Callable[[str], int]
 ) -> dict[int, dict[str, T]]:
     """Group the new entries into hash buckets, and return the buckets that differ from `old`."""

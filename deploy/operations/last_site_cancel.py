@@ -80,7 +80,7 @@ def _stop_copy(cluster: Cluster, member: EtcdMember) -> None:
             raise ClusterError("the earlier etcd has no configuration: finish the takeover")
         # A takeover that still runs may have gone on since the first check.
         _check_undecided(cluster, member.place, records.revision)
-    except (ClusterError, EtcdRequestError):
+    except ClusterError, EtcdRequestError:
         with suppress(ClusterError):
             cluster.start([member.name])
         raise

@@ -198,7 +198,9 @@ def _remove_learners(admin: EtcdAdmin) -> None:
             admin.remove_member(peers)
 
 
-def await_members(request: Callable[[], _Result], advice: str = "see `kessai status`") -> _Result:
+def await_members[Result](
+    request: Callable[[], _Result], advice: str = "see `kessai status`"
+) -> _Result:
     """Repeat a request that etcd refuses while a member starts. Raises `ClusterError`."""
     try:
         with patience.patiently(_MEMBER_TIMEOUT_S) as command:

@@ -69,7 +69,7 @@ def _format_time(at_ms: int | None) -> str:
         return "missing"
     try:
         return f"{format_jst(at_ms)} JST"
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return "out of range"
 
 

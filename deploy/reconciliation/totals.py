@@ -273,14 +273,18 @@ def _find_section_totals(
             largest = max(_list_expected(total))
             wanted = {now + step for now in set(above) for step in (largest, -largest)}
             earlier = itertools.chain(reversed(at_totals), at_headers)
-            since = (list(map(sub, above, sums)) for sums, values in earlier if wanted & values)
+            since = (
+                list(map(sub, above, sums, strict=False))
+                for sums, values in earlier
+                if wanted & values
+            )
             groups = itertools.chain([below] if any(below) else [], since)
             if any(_explains(each, total) for each in groups):
                 yield line
         boundaries = at_headers if line in starts else at_totals
         if not boundaries or boundaries[-1][0] != above:
             boundaries.append((above, set(above)))
-        above = list(map(add, above, below))
+        above = list(map(add, above, below, strict=False))
 
 
 def _find_subject_totals(
@@ -348,7 +352,7 @@ def _list_expected(total: StatedTotal) -> list[int]:
     if not total.meanings:
         return total.numbers
     extra_lines = (int(each.partition("+")[2] or 0) for each in total.meanings)
-    return list(map(sub, total.numbers, extra_lines))
+    return list(map(sub, total.numbers, extra_lines, strict=False))
 
 
 def _explains_described(sums: _Sums, total: StatedTotal) -> bool:

@@ -68,7 +68,7 @@ def load_ca(bundle: Path) -> KeyPair:
         raise CertificateError(
             f"{path}: {problem.strerror}; issuing certificates needs the CA's private key"
         ) from problem
-    except (TypeError, UnsupportedAlgorithm, ValueError):
+    except TypeError, UnsupportedAlgorithm, ValueError:
         key = None
     if not isinstance(key, PrivateKey):
         raise CertificateError(f"{path}: expected an unencrypted EC or RSA private key in PEM")

@@ -28,7 +28,7 @@ def decode_installed(data: bytes) -> Topology | None:
     """Parse a node's copy; None if it is damaged or has the keys of a later release."""
     try:
         return decode(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None
 
 

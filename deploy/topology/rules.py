@@ -340,7 +340,7 @@ def _retention_errors(topology: Topology) -> Iterator[str]:
             yield "retention.test_calendar: needs `[limits] test_retention = true`"
     try:
         retention.calendar.date_at(retention.calendar.start_ms)
-    except (TypeError, ValueError, ArithmeticError):
+    except TypeError, ValueError, ArithmeticError:
         yield "retention.test_calendar: expected [YYYYMMDD, its start in Unix ms, ms per date]"
 
 

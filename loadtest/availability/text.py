@@ -23,7 +23,7 @@ _HEADINGS: Final = (
 
 def summary_table(estimates: Sequence[Estimate], topologies: Sequence[Topology]) -> Iterator[str]:
     """Yield the lines of a table with a row for each topology's estimate."""
-    rows = [*_HEADINGS, *map(_summary_row, estimates, topologies)]
+    rows = [*_HEADINGS, *map(_summary_row, estimates, topologies, strict=True)]
     yield from align_columns(rows, right=True)
 
 

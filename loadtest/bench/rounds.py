@@ -50,7 +50,9 @@ _LIMITER_START_S: Final = 0.5
 _Subject = TypeVar("_Subject")
 
 
-def interleave(subjects: Sequence[_Subject], rounds: int) -> Iterator[tuple[int, list[_Subject]]]:
+def interleave[Subject](
+    subjects: Sequence[_Subject], rounds: int
+) -> Iterator[tuple[int, list[_Subject]]]:
     """Yield each benchmark round's number and measurement order, rotating what goes first.
 
     Rounds are numbered from 1.

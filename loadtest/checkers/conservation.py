@@ -131,10 +131,10 @@ def _check_ledger(ledger: Ledger, scratch: Scratch) -> list[str]:
     early = (e.index for e in ledger.records if ledger.horizon.precedes_deletions(e.settled_at_ms))
     complete_after = max(early, default=-1) if ledger.horizon.removed else -1
     checks = chain(
-        map(_check_totals, bookings, totals),
+        map(_check_totals, bookings, totals, strict=True),
         (_check_refunds(each, ledger.horizon) for each in by_original),
         map(_check_cross_merchant, by_original),
-        map(_check_close_merchants, bookings, _closing_merchants(ledger, scratch)),
+        map(_check_close_merchants, bookings, _closing_merchants(ledger, scratch), strict=True),
         map(_check_points_per_receipt, by_original),
         map(_check_dcc_amounts, by_original),
         (_check_balances(*each, complete_after) for each in accounts),

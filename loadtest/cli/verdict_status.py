@@ -36,7 +36,7 @@ class JunitCommand(GroupedCommand):
         """Parse the arguments. Click's parser raises these errors before any option's callback."""
         try:
             return super().parse_args(ctx, list(args))
-        except (click.NoSuchOption, click.BadOptionUsage):
+        except click.NoSuchOption, click.BadOptionUsage:
             for param in self.params:
                 if param.name == "junit":
                     with suppress(click.BadParameter):  # the first error is the one to report

@@ -73,7 +73,7 @@ def machine() -> str:
     """Describe this machine, for the note under the comparison table."""
     try:
         system = platform.freedesktop_os_release()["PRETTY_NAME"]
-    except (OSError, KeyError):
+    except OSError, KeyError:
         system = platform.system()
     cores = count_cores()
     return f"a machine with {cores} processor core{'s' if cores != 1 else ''} ({system})"

@@ -20,7 +20,7 @@ class DrillNotRun(Exception):
         self.error = reason if isinstance(reason, Exception) else self
 
 
-def attempt(run: Callable[[_Job], _Result], job: _Job) -> _Result | DrillNotRun:
+def attempt[Job, Result](run: Callable[[_Job], _Result], job: _Job) -> _Result | DrillNotRun:
     """Run one drill job, and return its result or its error as `DrillNotRun`.
 
     Errors are not raised, because the other jobs have clusters of their own.
@@ -33,7 +33,7 @@ def attempt(run: Callable[[_Job], _Result], job: _Job) -> _Result | DrillNotRun:
         return DrillNotRun(problem)
 
 
-def run_series(
+def run_series[Job, Result](
     jobs: Iterable[_Job], run: Callable[[_Job], _Result]
 ) -> Iterator[tuple[_Job, _Result | DrillNotRun]]:
     """Run drill jobs one after another, and yield each job with its result.

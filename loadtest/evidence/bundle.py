@@ -309,7 +309,7 @@ def seal(folder: Path, manifest: Manifest) -> None:
     write_atomically(folder / MANIFEST, msgspec.json.format(msgspec.json.encode(sealed), indent=2))
 
 
-def read_json(path: Path, kind: type[_T]) -> _T:
+def read_json[T](path: Path, kind: type[_T]) -> _T:
     """Decode a JSON evidence file as the type `kind`. Raises `EvidenceError`."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)

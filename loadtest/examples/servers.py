@@ -110,7 +110,7 @@ def request(name: str, method: str, path: str) -> bytes | None:
         connection.request(method, path)
         response = connection.getresponse()
         return response.read() if response.status == 200 else None
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None
     finally:
         connection.close()

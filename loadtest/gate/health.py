@@ -46,7 +46,7 @@ def fetch_events(cluster: Cluster) -> ClusterEvents | None:
         return None
     try:
         events = fetch_status(topology, _STATUS_TIMEOUT_S).events
-    except (CertificateError, ClusterError, OSError):
+    except CertificateError, ClusterError, OSError:
         return None
     return ClusterEvents(lay_out_sites(topology), tuple(events)) if events else None
 

@@ -241,7 +241,7 @@ def _watch_on_stop(owner: Any, terminal: Terminal) -> None:
             report(reason)  # Locust would end only this user
         try:
             on_stop()
-        except (StopUser, InterruptTaskSet, RescheduleTask):
+        except StopUser, InterruptTaskSet, RescheduleTask:
             raise
         except Exception as problem:
             report(problem)

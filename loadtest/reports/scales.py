@@ -32,7 +32,9 @@ def share_scales(report: DrillReport, compared: Sequence[DrillReport]) -> DrillR
     return report
 
 
-def _close(intervals: Iterable[_Interval], end_s: float) -> tuple[_Interval, ...]:
+def _close[Interval: (Span, LeaderTerm)](
+    intervals: Iterable[_Interval], end_s: float
+) -> tuple[_Interval, ...]:
     # An open interval would reach the end of the longer run, and look like an outage there.
     return tuple(
         replace(each, until_s=end_s) if each.until_s is None else each for each in intervals

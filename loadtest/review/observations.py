@@ -442,7 +442,7 @@ def _was_forced(events: Sequence[AnyEvent]) -> bool:
     return any(_FORCED in each.command for each in _events_of_type(OperatorCommand, events))
 
 
-def _events_of_type(kind: type[_E], events: Sequence[AnyEvent]) -> list[_E]:
+def _events_of_type[E](kind: type[_E], events: Sequence[AnyEvent]) -> list[_E]:
     """Return the drill events that are instances of one event class."""
     return [each for each in events if isinstance(each, kind)]
 

@@ -389,7 +389,7 @@ def left_out(plan: Plan) -> list[str]:
     return [name for name, each in SCENARIOS.items() if each not in covered]
 
 
-def samples(
+def samples[T](
     runs: Sequence[Run], scenario: Scenario, kind: type[_T], *, waits: bool = False
 ) -> list[_T]:
     """Return one scenario's measurements of the type `kind`, from the runs that wait or do not."""

@@ -316,7 +316,7 @@ def _answer_to(command: Command, receipt: Receipt | None, *, is_replay: bool = F
     return replace(receipt, replayed=True) if is_replay else receipt
 
 
-def _remember(memory: OrderedDict[str, T], rrn: str, value: T) -> None:
+def _remember[T](memory: OrderedDict[str, T], rrn: str, value: T) -> None:
     """Add an entry, and drop the oldest one beyond the limit."""
     memory[rrn] = value
     if len(memory) > REMEMBERED_REQUESTS:

@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from typing import Final, Generic, TypeVar
+from typing import Final, TypeVar
 
 URGENT_TURNS_MAX: Final = 7
 """After this many reversals and voids in a row, a waiting capture or refund gets a turn."""
@@ -16,7 +16,7 @@ URGENT_TURNS_MAX: Final = 7
 T = TypeVar("T")
 
 
-class _RoundRobin(Generic[T]):
+class _RoundRobin[T]:
     """A queue in which merchants take turns, and so do the terminals of each merchant."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class _RoundRobin(Generic[T]):
         return message
 
 
-class Turns(Generic[T]):
+class Turns[T]:
     """The messages that are ready to be sent. Urgent ones go first, but cannot stop the others."""
 
     def __init__(self) -> None:

@@ -150,7 +150,7 @@ async def _update_registry(
     return pb.UpdateRegistryReply(refused=reason)
 
 
-def unary_handler(
+def unary_handler[Request: Message](
     message: type[Request], serve: Callable[[Request], Awaitable[Message]]
 ) -> grpc.RpcMethodHandler[Any, Any]:
     """Wrap a coroutine function as a unary gRPC handler that maps engine errors to statuses."""
@@ -169,7 +169,7 @@ def unary_handler(
     )
 
 
-def json_lines_handler(
+def json_lines_handler[Request: Message](
     message: type[Request], serve: Callable[[Request], AsyncIterator[list[str]]]
 ) -> grpc.RpcMethodHandler[Any, Any]:
     """Wrap a generator of JSON lines as a gRPC handler that streams them in chunks."""

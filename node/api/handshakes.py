@@ -146,7 +146,7 @@ class HandshakeQueue:
             try:
                 accepted, _ = listener.accept()
                 self._epoll.register(accepted, select.EPOLLIN | _HAS_LEFT | select.EPOLLET)
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 break
             except OSError as problem:
                 # The listener stays readable, so the loop would spin. `_keep_up` tries again.

@@ -78,6 +78,6 @@ def count_segments(connection: socket.socket) -> tuple[int, int]:
     try:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         state, received, sent = _TCP_INFO.unpack(info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0, 0
     return (received, sent) if state == _ESTABLISHED else (0, 0)

@@ -25,7 +25,7 @@ from node.api.shedding import AdmissionQueue
 Request = TypeVar("Request", bound=Message)
 
 
-def deserializer(message: type[Request]) -> Callable[[bytes], Request | None]:
+def deserializer[Request: Message](message: type[Request]) -> Callable[[bytes], Request | None]:
     """Return a function that parses bytes as protobuf `message`, giving None if malformed.
 
     The handler can then report the malformed request.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final, TypeVar
 
 from coordinator.records import PROBE_HEADER
 from node.settings import Limits
@@ -37,7 +37,7 @@ def has_priority(method: bytes, metadata: Container[object]) -> bool:
     return method == _HEALTH_CHECK or (method == _INQUIRE and PROBE_HEADER in metadata)
 
 
-class AdmissionQueue(Generic[Call]):
+class AdmissionQueue[Call]:
     """A FIFO queue of unread calls, bounded by queueing delay.
 
     A burst, such as all terminals retrying after a failover, is queued for as long as every caller

@@ -26,7 +26,7 @@ def runnable_s() -> float:
     """The time for which this thread has run or, where Linux reports it, waited for a CPU."""
     try:
         waiting_ns = int(_SCHEDULER_STATISTICS.read_bytes().split()[1])
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         waiting_ns = 0
     return time.thread_time() + waiting_ns / 1e9
 

@@ -510,7 +510,7 @@ class ReplicatedLedger:
                 self.windows = self._store.windows()
                 self._window_keeper.forget_boundary()
                 self.registry = RegistryView(self._store.read_rows)
-            except (StoreFailed, StoreClosed):
+            except StoreFailed, StoreClosed:
                 self._serving = False  # the replica is about to halt, or the node to exit
                 return
             if self._needs_padding():

@@ -96,14 +96,14 @@ def verify(storage: LedgerStorage) -> list[str]:
     return books.problems
 
 
-def _scan_decoded_rows(
+def _scan_decoded_rows[Row](
     storage: LedgerStorage, table: Table, decode: Callable[[bytes], Row], books: AuditSums
 ) -> Iterator[tuple[str, Row]]:
     """Yield a ledger table's decoded rows, and report undecodable ones as audit problems."""
     return decode_rows(table, storage.scan(table), decode, books)
 
 
-def decode_rows(
+def decode_rows[Row](
     table: Table,
     rows: Iterable[tuple[str, bytes]],
     decode: Callable[[bytes], Row],

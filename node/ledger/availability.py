@@ -76,7 +76,7 @@ def with_offered_check(site: str, services: Sequence[str], admit: Admit) -> Admi
 
     def admit_offered(commands: Sequence[Command]) -> list[Answer]:
         """Admit the commands, and refuse those of services that the site does not offer."""
-        return list(map(refuse_if_not_offered, commands, admit(commands)))
+        return list(map(refuse_if_not_offered, commands, admit(commands), strict=True))
 
     return admit_offered
 

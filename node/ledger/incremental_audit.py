@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -72,7 +72,7 @@ class _Original(msgspec.Struct, array_like=True):
     live_minor: int | None = None
 
 
-class _Sums(Generic[T]):
+class _Sums[T]:
     """Typed access to one kind of running sum in the audit checkpoint."""
 
     def __init__(self, storage: SumStorage, kind: str, shape: type[T]) -> None:

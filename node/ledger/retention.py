@@ -165,7 +165,7 @@ def apply_order(
         row = horizon.encode()  # its start may not fit into 64 bits
     except _OrderRefused as refusal:
         return replace(receipt, reason=str(refusal))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return replace(receipt, reason="the order has a date that does not exist")
     if order.days or horizon != before:
         storage.put(Table.HORIZON, [(HORIZON_KEY, row)])

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import psycopg
 from psycopg.conninfo import conninfo_attempts, conninfo_to_dict, make_conninfo
@@ -18,7 +18,7 @@ from psycopg.conninfo import conninfo_attempts, conninfo_to_dict, make_conninfo
 from node.postgres.errors import CommitInDoubt, DatabaseError, DataDamaged
 from node.postgres.servers import READ_STATE, Candidate, ServerSearch
 
-Connection: TypeAlias = psycopg.Connection[tuple[Any, ...]]
+type Connection = psycopg.Connection[tuple[Any, ...]]
 
 SESSION_SETUP: Final = """
 SET search_path = kessai; SET synchronous_commit = on; SET statement_timeout = 0;
@@ -60,7 +60,7 @@ def check_dsn(dsn: str) -> dict[str, str]:
     """Parse a DSN. Raises `DatabaseError`, which never quotes it, if it is unusable."""
     try:
         options = {key: str(value) for key, value in conninfo_to_dict(dsn).items()}
-    except (psycopg.Error, UnicodeError):
+    except psycopg.Error, UnicodeError:
         raise DatabaseError(_MALFORMED) from None
     # libpq takes part of a URI's password for the port or path if it has an unescaped slash.
     if _SECRETS & options.keys() or re.search(r"(?i)://[^/@]*:[^=]*@|password\s*=", dsn):

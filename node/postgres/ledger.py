@@ -270,7 +270,7 @@ class PostgresLedger:
         search = asyncio.run_coroutine_threadsafe(self._find_primary(), self._loop)
         try:
             primary_dsn = search.result(self._database.timeout_ms / 1000)
-        except (EngineError, TimeoutError):
+        except EngineError, TimeoutError:
             primary_dsn = ""
         return sales.open_day(self._database.dsn, primary_dsn, merchant, day)
 

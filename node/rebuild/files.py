@@ -33,7 +33,7 @@ def read_identity(folder: Path) -> DiskIdentity:
     """Read the disk identity saved beside the database, or return an empty one on any error."""
     try:
         return msgspec.json.decode((folder / DISK / IDENTITY_FILE).read_bytes(), type=DiskIdentity)
-    except (OSError, ValueError, msgspec.MsgspecError):
+    except OSError, ValueError, msgspec.MsgspecError:
         return DiskIdentity()
 
 

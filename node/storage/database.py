@@ -296,7 +296,7 @@ class Database:
         """
         try:
             self._finish_drain()
-        except (StoreDamaged, apsw.Error, OSError):
+        except StoreDamaged, apsw.Error, OSError:
             self.roll_back_after_error(doubted=True)
             tidy = False
         if tidy and self._is_wal_intact():
@@ -314,7 +314,7 @@ class Database:
         """
         try:
             self.wal.check_committed(self.connection)
-        except (StoreDamaged, apsw.Error, OSError):
+        except StoreDamaged, apsw.Error, OSError:
             self.roll_back_after_error(doubted=True)
             return False
         return True

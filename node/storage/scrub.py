@@ -112,7 +112,7 @@ class Scanner(threading.Thread, ABC):
                 except Exception as problem:
                     if not is_shortage(problem):  # otherwise try again after the pause
                         raise
-        except (StoreClosed, StoreFailed):
+        except StoreClosed, StoreFailed:
             pass
         except Exception as problem:  # a scan that ended unnoticed would hide all later damage
             self._on_failure(

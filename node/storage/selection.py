@@ -310,7 +310,9 @@ def locate_ranks(
         yield first * PAGE_ROWS, bisect_right(positions, high, key=probe) * PAGE_ROWS
 
 
-def merge_ranges(ranges: Iterable[tuple[_Bound, _Bound]]) -> Iterator[tuple[_Bound, _Bound]]:
+def merge_ranges[Bound: (int, str)](
+    ranges: Iterable[tuple[_Bound, _Bound]],
+) -> Iterator[tuple[_Bound, _Bound]]:
     """Join those of some sorted ranges that overlap."""
     joined: tuple[_Bound, _Bound] | None = None
     for first, last in ranges:
@@ -324,7 +326,7 @@ def merge_ranges(ranges: Iterable[tuple[_Bound, _Bound]]) -> Iterator[tuple[_Bou
         yield joined
 
 
-def is_in_ranges(value: _Bound, ranges: Sequence[tuple[_Bound, _Bound]]) -> bool:
+def is_in_ranges[Bound: (int, str)](value: _Bound, ranges: Sequence[tuple[_Bound, _Bound]]) -> bool:
     """Whether one of the ranges from `merge_ranges` has this value."""
     at = bisect_right(ranges, value, key=_FIRST)
     return at > 0 and value <= ranges[at - 1][1]

@@ -8,7 +8,7 @@ handshake, and any other change needs a higher `WIRE_FORMAT`.
 
 from __future__ import annotations
 
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -88,7 +88,7 @@ class FrameReader:
         return len(PREFACE)
 
 
-class Codec(Generic[T]):
+class Codec[T]:
     """Encodes and decodes the message types allowed at one stage of a replica connection."""
 
     def __init__(self, kinds: Any) -> None:

@@ -49,7 +49,7 @@ def read_segments(connection: Any) -> Segments | None:
     try:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         retransmitted, sent, duplicates = _TCP_INFO.unpack(info)
-    except (OSError, struct.error):  # closed, or a kernel before 4.19
+    except OSError, struct.error:  # closed, or a kernel before 4.19
         return None
     return Segments(sent, retransmitted - duplicates)
 

@@ -53,7 +53,7 @@ class AsyncClient(BaseClient[Coroutine[Any, Any, Receipt], AsyncChannelPool], As
         return (await self._run(operation, _advance_in_thread)).require_approval()
 
 
-async def _advance_in_thread(operation: Operation[T]) -> Step | list[T]:
+async def _advance_in_thread[T](operation: Operation[T]) -> Step | list[T]:
     """Run the next step of `operation` in a worker thread.
 
     Cancellation is delayed until the thread ends, so that `pending` is accurate afterwards.

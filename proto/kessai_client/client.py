@@ -6,11 +6,11 @@ import datetime
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Generic, TypeVar, Unpack
+from typing import TypeVar, Unpack
 
 from msgspec.structs import replace
 
-from kessai_client.connection import BlockingConnection, Connection, PoolT, StrPath
+from kessai_client.connection import BlockingConnection, Connection, StrPath
 from kessai_client.discovery import Operation
 from kessai_client.exceptions import ConfigurationError, InvalidRequestError
 from kessai_client.outcomes import Outcome
@@ -19,14 +19,14 @@ from kessai_client.results import Receipt, Transaction
 from kessai_client.retry import RetryPolicy
 from kessai_client.session import Session
 from kessai_client.transaction_options import PaymentOptions, check_option_names
-from kessai_client.transport import ChannelPool
+from kessai_client.transport import BasePool, ChannelPool
 from kessai_client.validation import validate
 from kessai_wire.values import Service
 
 ReceiptT = TypeVar("ReceiptT")
 
 
-class BaseClient(Connection[PoolT], Generic[ReceiptT, PoolT]):
+class BaseClient[ReceiptT, PoolT: BasePool](Connection[PoolT]):
     """The payment methods that `Client` and `AsyncClient` share.
 
     A receipt is always an approval. Otherwise they raise `RejectedError` if no money moved, or

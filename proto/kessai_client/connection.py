@@ -9,7 +9,7 @@ import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Generic, Self, TypeVar
+from typing import Self, TypeVar
 
 from kessai_client.cluster import ClusterView
 from kessai_client.discovery import Operation, Step, run_operation
@@ -22,7 +22,7 @@ PoolT = TypeVar("PoolT", bound=BasePool)
 StrPath = str | os.PathLike[str]
 
 
-class Connection(ABC, Generic[PoolT]):
+class Connection[PoolT: BasePool](ABC):
     """The channels to one cluster. They belong to the process that first uses them."""
 
     def __init__(
@@ -163,7 +163,7 @@ class AsyncConnection(Connection[AsyncChannelPool]):
             await run_call_async(call, self._channels, within_ms)
 
 
-def advance(operation: Operation[T]) -> Step | list[T]:
+def advance[T](operation: Operation[T]) -> Step | list[T]:
     """Return the next item that the generator yields, or `[result]` once it has returned.
 
     The list is needed because a future cannot carry `StopIteration`.

@@ -133,7 +133,7 @@ def can_call_directly(
     return False
 
 
-def run_operation(operation: Operation[T], channels: ChannelPool) -> T:
+def run_operation[T](operation: Operation[T], channels: ChannelPool) -> T:
     """Make each RPC that `operation` yields, blocking, and return the operation's result."""
     while True:
         try:

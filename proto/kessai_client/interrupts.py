@@ -33,7 +33,7 @@ _IDLE_WORKERS: Final[list[_Worker]] = []
 os.register_at_fork(after_in_child=_IDLE_WORKERS.clear)
 
 
-def call_off_main_thread(work: Callable[[], T], cancel: Callable[[], None]) -> T:
+def call_off_main_thread[T](work: Callable[[], T], cancel: Callable[[], None]) -> T:
     """Call `work` where no signal handler runs, and return its result or raise its exception.
 
     If a handler raises meanwhile, call `cancel` and pass that exception on without waiting.

@@ -40,7 +40,7 @@ class NodeCache:
         """Read the cluster's node list from the cache file; None if absent or for other seeds."""
         try:
             content = _decode(self._path.read_bytes())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except (OSError, msgspec.MsgspecError, UnicodeError) as error:
             _log.warning("ignoring the remembered nodes in %s: %s", self._path, error)

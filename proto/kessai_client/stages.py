@@ -47,7 +47,7 @@ def parse_stages(trailers: Iterable[tuple[str, str | bytes]] | None) -> NodeStag
                     _parse_duration(fields["replication"]) if "replication" in fields else None,
                     _parse_duration(fields.get("lag", "0")),
                 )
-            except (KeyError, ValueError):
+            except KeyError, ValueError:
                 return None
     return None
 

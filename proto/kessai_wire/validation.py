@@ -303,7 +303,7 @@ def _is_date(yyyymmdd: int) -> bool:
     """Whether the number is a valid YYYYMMDD date in the years 2000 to 2099."""
     try:
         return 2000 <= date(yyyymmdd // 10_000, yyyymmdd // 100 % 100, yyyymmdd % 100).year <= 2099
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return False
 
 

@@ -160,7 +160,7 @@ def find_signature(value):
         return None
     try:
         return inspect.signature(value)
-    except (TypeError, ValueError):  # a cached property or a built-in constructor
+    except TypeError, ValueError:  # a cached property or a built-in constructor
         return None
 
 

@@ -209,7 +209,7 @@ def repair(manifest: Manifest, names: Sequence[str]) -> list[str]:
         (_ACTIVE / name).unlink()
     try:
         systemctl("start --no-block", map(manifest.unit, processes))
-    except (AgentError, OSError):
+    except AgentError, OSError:
         for name, timer in active.items():  # or the next attempt would find nothing to repair
             (_ACTIVE / name).write_text(timer)
         raise

@@ -109,7 +109,7 @@ def states(manifest: Manifest) -> dict[str, str]:
         unit = dict(line.split("=", 1) for line in block.splitlines())
         try:
             status = Path(f"/proc/{unit['MainPID']}/status").read_text()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             found[name] = "crashed" if unit["SubState"] == "auto-restart" else "stopped"
         else:
             found[name] = "paused" if "\nState:\tT" in status else "running"

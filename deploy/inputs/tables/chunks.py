@@ -48,7 +48,9 @@ def locate_texts(column: Sequence[str], texts: Collection[str]) -> list[int]:
     return [index for index, text in enumerate(column) if text in texts]
 
 
-def parse_column(parser: Callable[[_Cell], _T], column: Sequence[_Cell]) -> list[_T | None]:
+def parse_column[Cell, T](
+    parser: Callable[[_Cell], _T], column: Sequence[_Cell]
+) -> list[_T | None]:
     """Parse each distinct cell once. None stands for a cell that the parser refuses."""
     results: dict[_Cell, _T | None] = dict.fromkeys(column)
     for cell in results:
@@ -66,7 +68,7 @@ def find_unparsed(*columns: Sequence[object]) -> Iterator[int]:
             yield from [index for index, each in enumerate(column) if each is None]
 
 
-def once_per_value(parser: Callable[..., _T]) -> Callable[..., _T | None]:
+def once_per_value[T](parser: Callable[..., _T]) -> Callable[..., _T | None]:
     """Cache a parser across chunks, and make it return None for what it refuses."""
 
     @lru_cache(maxsize=_CACHED_VALUES)

@@ -49,7 +49,7 @@ class ColumnBatch(Chunk):
     def kinds(self) -> list[RowKind]:
         """The kind of each row."""
         negatives = (not e.isdigit() and (read_number(e) or 0) < 0 for e in self["amount"])
-        return list(map(_classify, self["type"], self["response_code"], negatives))
+        return list(map(_classify, self["type"], self["response_code"], negatives, strict=True))
 
 
 class Batcher:

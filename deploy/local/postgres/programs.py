@@ -68,7 +68,7 @@ def _non_root_wrapper() -> list[str]:
             subprocess.run(
                 [*wrapper, "true"], env=child_environment(), capture_output=True, check=True
             )
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             continue
         return wrapper
     raise ToolMissing(

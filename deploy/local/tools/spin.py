@@ -16,7 +16,7 @@ def version(spin: Path) -> str | None:
         answer = subprocess.run(
             [spin, "-V"], capture_output=True, text=True, timeout=20, check=False
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     match = re.search(r"Spin Version (\S+)", answer.stdout)
     return match.group(1) if match else None

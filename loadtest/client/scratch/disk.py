@@ -18,7 +18,7 @@ from itertools import islice
 from operator import itemgetter
 from pathlib import Path
 from types import GenericAlias
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -56,7 +56,7 @@ class _TemporaryFile(SharedFile):
         return offset, len(block)
 
 
-class RowWriter(Generic[_T]):
+class RowWriter[T]:
     """Appends rows to a sequence on disk. Several writers can share a file."""
 
     def __init__(self, file: _TemporaryFile, block_rows: int) -> None:

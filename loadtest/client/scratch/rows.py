@@ -60,7 +60,7 @@ class FileRows(Sequence[_T]):
         return self._starts[-1]
 
     def __iter__(self) -> Iterator[_T]:
-        return chain.from_iterable(map(self._load, self._offsets, self._sizes))
+        return chain.from_iterable(map(self._load, self._offsets, self._sizes, strict=True))
 
     @overload
     def __getitem__(self, index: int) -> _T: ...
@@ -85,10 +85,12 @@ class FileRows(Sequence[_T]):
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, FileRows | tuple) or len(self) != len(other):
             return False
-        if isinstance(other, FileRows) and all(map(operator.eq, self._blocks(), other._blocks())):
+        if isinstance(other, FileRows) and all(
+            map(operator.eq, self._blocks(), other._blocks(), strict=False)
+        ):
             return True
-        return all(map(operator.eq, self, other))
+        return all(map(operator.eq, self, other, strict=True))
 
     def _blocks(self) -> Iterator[bytes]:
         """Yield the blocks without decoding them."""
-        return map(self._file.read, self._offsets, self._sizes)
+        return map(self._file.read, self._offsets, self._sizes, strict=True)

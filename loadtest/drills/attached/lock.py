@@ -80,7 +80,7 @@ class DrillLock:
             held = with_etcd(
                 self._topology, lambda etcd: asyncio.wait_for(self._read(etcd), _POLL_TIMEOUT_S)
             )
-        except (EtcdRequestError, TimeoutError):
+        except EtcdRequestError, TimeoutError:
             return False
         return held is None or held.lease != self._lease
 

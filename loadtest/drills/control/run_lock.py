@@ -48,6 +48,6 @@ def run_status(folder: Path) -> RunStatus | None:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
                 return msgspec.json.decode(file.readline(), type=RunStatus)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         pass
     return None

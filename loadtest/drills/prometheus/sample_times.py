@@ -53,7 +53,7 @@ def fetch_sample_times(
             for source in evaluate(f"min by ({labels}) (timestamp({selector}))"):
                 times = sources[tuple(source.metric)].setdefault(tuple(source.metric.values()), {})
                 _keep_oldest(times, {at_s: float(value) for at_s, value in source.values})
-    except (NoData, ValueError):
+    except NoData, ValueError:
         sources.clear()
     result = []
     for series in found:

@@ -70,7 +70,7 @@ class Database(Server):
         except psycopg.OperationalError:
             return False
 
-    def follow(self, source: "Database") -> None:
+    def follow(self, source: Database) -> None:
         """Copy each payment that `source` takes from now on."""
         self.run(
             "CREATE SUBSCRIPTION follower CONNECTION {} PUBLICATION payments "

@@ -102,7 +102,7 @@ def to_minor_units(amount: object) -> int | None:
         return None
     try:
         whole = cast(int, round(amount))
-    except (ArithmeticError, TypeError, ValueError):  # infinite, or not a number
+    except ArithmeticError, TypeError, ValueError:  # infinite, or not a number
         return None
     if abs(whole) >= _MAX_AMOUNT:
         return None

@@ -75,7 +75,7 @@ class _Handle(msgspec.Struct, eq=False):
                 self.context.run(callback, *self.args)
             else:
                 self.context.run(callback)  # the usual case, and much cheaper without the star
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             raise
         except BaseException as problem:
             message = f"Exception in callback {getattr(callback, '__qualname__', callback)}"

@@ -60,7 +60,7 @@ def test_large_run_is_spread_evenly_and_whole_before_each_event(seed):
     for event in command, silence:
         assert places >= set(range(max(0, event - 100), event))
     ordered = sorted({-1, *places, count})
-    assert max(map(int.__sub__, ordered[1:], ordered)) <= count / 1_800 + 2
+    assert max(map(int.__sub__, ordered[1:], ordered, strict=False)) <= count / 1_800 + 2
 
 
 async def test_repeats_keep_to_the_rate_however_fast_they_are_answered():

@@ -65,7 +65,7 @@ class OtherHost:
                     kept = {number: fields[number] for number in (11, 41, 70) if number in fields}
                     response_type = f"{int(message_type[:3]) + 1:03d}0"
                     writer.write(b"0000" + build_frame(response_type, kept | response))
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             writer.close()
 
     def _decide(self, message_class, fields):

@@ -54,7 +54,7 @@ class ScriptedAcquirer:
                     writer.write(iso8583.encode_response(Response("0800", "", "00"), fields))
                 else:
                     self.received.put_nowait(fields)
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             writer.close()
 
     def send(self, data):

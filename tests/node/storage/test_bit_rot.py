@@ -235,7 +235,7 @@ def run_trials(template, tmp_path, seeds):
             for name in (*reads, "apply_retries"):
                 assert getattr(replica, name)() == expected[name], f"{trial}: {name}"
             outcomes["unaffected"] += 1
-        except (StoreFailed, StoreRefused):
+        except StoreFailed, StoreRefused:
             assert kind not in ("high-water", "audit.db"), trial
             outcomes["halted"] += 1
         replica.store.close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar, cast
+from typing import Any, Final, NoReturn, Protocol, TypeVar, cast
 
 import grpc
 import msgspec
@@ -59,7 +59,7 @@ RESET: Final = Status(grpc.StatusCode.UNAVAILABLE, "connection reset by peer")
 Answer = bytes | Status
 
 
-class Attempt(msgspec.Struct, Generic[P], frozen=True):
+class Attempt[P](msgspec.Struct, frozen=True):
     """One in-flight simulated RPC.
 
     `work` runs in the server's process.
@@ -89,7 +89,7 @@ def service(engine: Payments) -> grpc.GenericRpcHandler:
     return SettlementService(engine, _Observer()).handler()
 
 
-class SimRpcServer(Generic[P]):
+class SimRpcServer[P]:
     """Accepts simulated RPCs at one node's address and runs them in its current process."""
 
     def __init__(self, node: ServerHost[P], network: Network) -> None:

@@ -365,7 +365,7 @@ class SimNode(RestartableHost):
         return any(disk.ignored_fsync for disk in self.disks if disk.meta.disk_id == disk_id)
 
 
-async def call(
+async def call[T](
     sim: ClusterContext,
     caller: str,
     node: str,

@@ -32,7 +32,7 @@ class Payment:
     method: str
     amount: int
     account: str
-    original: "Payment | None"
+    original: Payment | None
     sent_s: float
     is_approved: bool | None = None
     is_answered: bool = False
@@ -48,7 +48,7 @@ class Payment:
     locked_until_s: float = -math.inf
     is_repeat_declined: bool = False
     keys: dict[int, float] = field(default_factory=dict)  # when each server stored its key
-    rows: list["Row"] = field(default_factory=list)
+    rows: list[Row] = field(default_factory=list)
 
     @property
     def is_told_approved(self):
