@@ -7,9 +7,7 @@ import inspect
 import os
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 LIMIT_S: Final = 300.0
 """Long enough for a busy machine."""

@@ -12,7 +12,7 @@ import contextlib
 import math
 import random
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 import grpc.aio
@@ -72,8 +72,6 @@ def describe_error(problem: Exception) -> str:
         return problem.details() or problem.code().name
     return "timed out" if isinstance(problem, TimeoutError) else str(problem)
 
-
-M = TypeVar("M")
 
 CHECK_INTERVAL_S: Final = 0.25
 """Health-check interval for the current member while a fault is suspected."""

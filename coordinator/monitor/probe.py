@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import grpc
 import grpc.aio
@@ -138,8 +138,6 @@ def _status_details(problem: grpc.aio.AioRpcError) -> bytes:
             return value
     return b""
 
-
-T = TypeVar("T")
 
 UNREACHABLE: Final = ProbeResult(Reach.SILENT, "no connection")
 """The result of a probe that reached no node."""
@@ -335,7 +333,7 @@ class Probe:
             self._last_responded = number
             self._in_use = path
 
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine as a task that `close` cancels."""
         task = asyncio.ensure_future(work)
         self._tasks.add(task)

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
 from coordinator.runtime.addresses import join_address, split_address
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
-Settings = TypeVar("Settings", bound=msgspec.Struct)
 
 WILDCARDS: Final = ("0.0.0.0", "::")
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -50,8 +50,6 @@ from node.ledger.retention_plan import (
 from node.ledger.retention_policy import ArchiveOrigin, Policy
 from node.ledger.tables import Table, business_date_of, decode_closing, decode_record
 from node.storage.export import closing_fields, record_fields
-
-T = TypeVar("T")
 
 PART_ROWS: Final = 20_000
 """The rows that are planned, archived and deleted together. They are held in memory."""
@@ -414,7 +412,7 @@ class Archiver:
         if self._calendar.date_at(wall_ms()) != self._noted_date:
             self._note_date()
 
-    def _call(self, call: Callable[[], T]) -> T:
+    def _call[T](self, call: Callable[[], T]) -> T:
         """Make an idempotent call, and repeat it during a failover."""
         deadline, source = time.monotonic() + _FAILOVER_S, self._source
         lineage, has_failed = source.lineage, False

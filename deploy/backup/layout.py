@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import zlib
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -14,8 +14,6 @@ FORMAT: Final = 1
 LABEL: Final = "kessai-backup.json"
 TIMELINES: Final = "timelines"
 RESTORES: Final = "restores"
-
-T = TypeVar("T")
 
 
 class Label(msgspec.Struct, frozen=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 import msgspec
@@ -34,7 +34,6 @@ _PAST_TENSE: Final = {"resend": "queued again", "dismiss": "dismissed"}
 _USER_LENGTH_MAX: Final = 100
 
 _Command = Callable[..., None]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)

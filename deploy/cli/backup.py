@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import click
 import msgspec
@@ -33,8 +33,6 @@ from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, topology_or_default
 from deploy.inputs.values import InputError, clean, parse_duration
 from deploy.topology import Topology
-
-T = TypeVar("T")
 
 _MONTH_S: Final = 31 * 86_400
 _STOP_GRACE_S: Final = 10.0

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from coordinator.runtime.installation import doc_path
-
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 class RemovedError(click.ClickException):
@@ -25,7 +23,9 @@ class RemovedOption(click.Option):
     """An option that is only accepted in order to raise `RemovedError`."""
 
 
-def alias_option(old: str, parameter: str, **attributes: Any) -> Callable[[_Command], _Command]:
+def alias_option[Command: Callable[..., Any]](
+    old: str, parameter: str, **attributes: Any
+) -> Callable[[Command], Command]:
     """Adds a hidden command-line option `old` as an alias of the option for `parameter`.
 
     That option converts and validates the value. Repeat its `is_flag` or `multiple` here.
@@ -33,9 +33,9 @@ def alias_option(old: str, parameter: str, **attributes: Any) -> Callable[[_Comm
     return click.option(old, parameter, hidden=True, expose_value=False, **attributes)
 
 
-def removed_option(
+def removed_option[Command: Callable[..., Any]](
     old: str, replacement: str, *, is_flag: bool = False
-) -> Callable[[_Command], _Command]:
+) -> Callable[[Command], Command]:
     """Adds a hidden option that rejects the removed option `old` early, with exit status 2."""
 
     def reject(context: click.Context, _: click.Parameter, value: object) -> None:

@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import click
 
 from deploy.inputs import values
 
-_T = TypeVar("_T")
 
-
-class Parsed(click.ParamType[_T]):
+class Parsed[T](click.ParamType[T]):
     """A type defined by a parser that raises `ValueError`. `name` is shown in `--help`."""
 
-    def __init__(self, name: str, parse: Callable[[str], _T]) -> None:
+    def __init__(self, name: str, parse: Callable[[str], T]) -> None:
         self.name = name
         self._parse = parse
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> _T:
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> T:
         """Converts a command-line value with the given parser."""
         return _parse_or_usage_error(self._parse, value, param, ctx)
 
@@ -83,11 +81,11 @@ class Choice(click.Choice[str]):
 
 
 def _parse_or_usage_error[T](
-    parse: Callable[[str], _T],
+    parse: Callable[[str], T],
     value: object,
     param: click.Parameter | None,
     ctx: click.Context | None,
-) -> _T:
+) -> T:
     """Parses a command-line value, and turns a `ValueError` into `click.BadParameter`."""
     try:
         return parse(value) if isinstance(value, str) else cast(T, value)

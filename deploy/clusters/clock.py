@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class Clock:
@@ -25,7 +22,7 @@ class Clock:
             self.before_sleep()
         time.sleep(seconds)
 
-    def wait(self, look: Callable[[], T], within_s: float, every_s: float) -> T:
+    def wait[T](self, look: Callable[[], T], within_s: float, every_s: float) -> T:
         """Polls a condition until it is truthy or the timeout passes; returns its last result."""
         until_ms = self.now_ms() + within_s * 1000
         while not (seen := look()) and self.now_ms() < until_ms:

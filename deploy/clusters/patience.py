@@ -16,11 +16,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.keyvalue import EtcdRequestError, Unavailable
-
-_Result = TypeVar("_Result")
 
 TIMEOUT_S: float = 15.0
 """Outlasts several elections in etcd."""
@@ -102,8 +100,8 @@ def patiently(
 
 
 def repeat[Result](
-    request: Callable[[], _Result], errors: type[EtcdRequestError] = Unavailable
-) -> _Result:
+    request: Callable[[], Result], errors: type[EtcdRequestError] = Unavailable
+) -> Result:
     """Repeat an idempotent, blocking request to etcd while it raises `errors` and time remains."""
     patience = current()
     while True:

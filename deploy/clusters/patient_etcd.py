@@ -14,7 +14,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.keyvalue import (
     Get,
@@ -32,8 +32,6 @@ from coordinator.keyvalue import (
 )
 from coordinator.records import Keys, Record
 from deploy.clusters import patience
-
-_Result = TypeVar("_Result")
 
 REQUEST_DEADLINE_MS: Final = 3000
 """The nodes' deadline is tuned for failover. With it, a slow etcd would never answer in time."""
@@ -162,9 +160,9 @@ class PatientEtcd:
         outcome = await self._repeat(send, is_write=True)
         return outcome, copies > 1
 
-    async def _repeat(
-        self, request: Callable[[], Awaitable[_Result]], *, is_write: bool = False
-    ) -> _Result:
+    async def _repeat[Result](
+        self, request: Callable[[], Awaitable[Result]], *, is_write: bool = False
+    ) -> Result:
         """Send a request until etcd answers. After one unknown outcome, no error is definite."""
         is_in_doubt = False
         problem: Unavailable | OutcomeUnknown = Unavailable("etcd does not answer")

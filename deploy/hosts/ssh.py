@@ -11,13 +11,11 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO, Final, TypeVar
+from typing import IO, Final
 
 from coordinator.runtime.installation import doc_path
 from deploy.clusters import ClusterError
 from deploy.topology import Host
-
-T = TypeVar("T")
 
 TIMEOUT_S: Final = 120.0
 _SSH_FAILED: Final = 255

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeVar
+from typing import Any, BinaryIO, Final
 
 from deploy.inputs import schema, toml_text
 from deploy.inputs.problems import combine, split
@@ -21,7 +21,6 @@ ZIP_SIGNATURE: Final = b"PK\x03\x04"
 OLE_SIGNATURE: Final = b"\xd0\xcf\x11\xe0"
 """The start of an .xls file, and of an .xlsx file with a password."""
 
-_T = TypeVar("_T")
 _CHUNK_BYTES: Final = 64 * 1024
 _CODING: Final = re.compile(rb"(?:(?:#.*|\r)?\n)??[ \t]*#.*?coding[:=][ \t]*([-\w.]+)")
 _BOMS: Final = (
@@ -31,7 +30,7 @@ _BOMS: Final = (
 )
 
 
-def load[T](path: Path, kind: type[_T]) -> _T:
+def load[T](path: Path, kind: type[T]) -> T:
     """Read a TOML file into the msgspec struct `kind`. Raises `InputError`."""
     table = read_toml(path)
     with naming(path):

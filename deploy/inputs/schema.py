@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import date, time
 from functools import cache
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import inspect
@@ -31,7 +31,6 @@ ServiceName = Annotated[
 ]
 """A service in any spelling, stored as the name of its `Service` member (`E_MONEY`)."""
 
-_T = TypeVar("_T")
 _type_info: Final[Callable[[Any], inspect.Type]] = cache(inspect.type_info)
 _TIMES: Final[Mapping[type, Callable[[str], object]]] = {
     inspect.DateTimeType: values.parse_datetime,
@@ -69,7 +68,7 @@ def unknown_key(table: str, name: str, valid: Collection[str]) -> InvalidKeyErro
     return error
 
 
-def convert[T](raw: object, kind: type[_T], key: str = "") -> _T:
+def convert[T](raw: object, kind: type[T], key: str = "") -> T:
     """Convert a raw TOML value to a declared type. Raises `InputError` with every bad key."""
     try:
         return msgspec.convert(_coerce(raw, _type_info(kind), key), kind)
@@ -78,9 +77,7 @@ def convert[T](raw: object, kind: type[_T], key: str = "") -> _T:
         raise _error((key + below.rstrip("`")).lstrip("."), reason) from problem
 
 
-def convert_readable[T](
-    raw: object, kind: type[_T], dispensable: Collection[str] = ()
-) -> _T | None:
+def convert_readable[T](raw: object, kind: type[T], dispensable: Collection[str] = ()) -> T | None:
     """Convert what is readable of a table that `convert` rejected, to look for further errors.
 
     A misspelt key counts as the right one, and other unknown keys are left out. So are invalid

@@ -15,7 +15,7 @@ from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
 from functools import cache
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
 
 from kessai_wire.values import JST
@@ -27,7 +27,6 @@ INT64_MAX: Final = 2**63 - 1
 
 Unit = Literal["ms", "s", "min"]
 DateOrder = Literal["day first", "month first"]
-_E = TypeVar("_E", bound=Enum)
 
 _ASCII: Final = {
     **{code: chr(code - 0xFEE0) for code in range(0xFF01, 0xFF5F)},  # full-width forms
@@ -173,7 +172,7 @@ def parse_choice(text: str, known: Iterable[str]) -> str:
     )
 
 
-def parse_enum[E: Enum](text: str, members: Iterable[_E]) -> _E:
+def parse_enum[E: Enum](text: str, members: Iterable[E]) -> E:
     """Return the member that `text` names. `members` is an enum or some of its members."""
     named = {each.name.lower().replace("_", "-"): each for each in members}
     return named[parse_choice(text, named)]

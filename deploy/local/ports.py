@@ -8,7 +8,7 @@ import re
 import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import psutil
@@ -20,7 +20,6 @@ from deploy.topology import EtcdMember, Node, Topology, listen_host
 _SHOWN: Final = 3
 _PORT_SHIFTS: Final = (0, 10_000, 15_000, 20_000)
 _HIGHEST_PORT: Final = 65_535
-_Server = TypeVar("_Server", Node, EtcdMember)
 
 
 class PortBusy(ClusterError):
@@ -73,7 +72,7 @@ def without_hosts(topology: Topology) -> Topology:
         return topology
     replace, numbers = msgspec.structs.replace, itertools.count(1)
 
-    def moved(server: _Server, **first_ports: int) -> _Server:
+    def moved[Server: (Node, EtcdMember)](server: Server, **first_ports: int) -> Server:
         """A copy of `server` with unique loopback addresses."""
         number = next(numbers)
         addresses = {key: f"127.0.0.1:{port + number}" for key, port in first_ports.items()}

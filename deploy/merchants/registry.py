@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -17,8 +17,6 @@ from deploy.clusters.node_client import Control
 from deploy.merchants.leader import LeaderConnection
 from node.ledger import registry
 from node.ledger.registry import Head, Merchant, Part, ReadRows
-
-T = TypeVar("T")
 
 _PART_BYTES: Final = 64 * 1024
 _PART_SHARDS: Final = 256

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import (
@@ -27,8 +27,6 @@ from deploy.clusters.interface import Cluster
 from deploy.clusters.subprocesses import run_or_raise
 from deploy.environment import child_environment
 from deploy.topology import EtcdMember, Topology
-
-_Result = TypeVar("_Result")
 
 _MEMBER_TIMEOUT_S: Final = 30.0
 _STATUS_TIMEOUT_S: Final = 1.0
@@ -199,8 +197,8 @@ def _remove_learners(admin: EtcdAdmin) -> None:
 
 
 def await_members[Result](
-    request: Callable[[], _Result], advice: str = "see `kessai status`"
-) -> _Result:
+    request: Callable[[], Result], advice: str = "see `kessai status`"
+) -> Result:
     """Repeat a request that etcd refuses while a member starts. Raises `ClusterError`."""
     try:
         with patience.patiently(_MEMBER_TIMEOUT_S) as command:

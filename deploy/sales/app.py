@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from datetime import date, datetime, timedelta
 from math import ceil
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import urlencode
 
 import jinja2
@@ -33,8 +33,6 @@ from kessai_wire.values import JST
 from node.ledger.commands import State
 from node.ledger.tables import business_date_of
 from node.ledger.windows import Act, Windows
-
-T = TypeVar("T")
 
 CLIENT_CERTIFICATE: Final = "kessai.client_certificate"
 """The key in the ASGI scope of the client's certificate, in PEM; empty if it sent none."""
@@ -161,7 +159,7 @@ class SalesSite:
 
         return self._read(request, chosen, download, 0 if allows_incomplete else _DOWNLOAD_WAIT_S)
 
-    def _read(
+    def _read[T](
         self, request: Request, chosen: date, consume: Callable[[Day], T], wait_s: float = 0
     ) -> T:
         """Read one day of the signed-in merchant's sales.

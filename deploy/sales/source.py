@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import date, datetime
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc
 import msgspec
@@ -34,8 +34,6 @@ from kessai_wire.control_pb2 import SalesChunk
 from kessai_wire.keepalive import keepalive_options
 from node.ledger.tables import Record, TerminalTotals, decode_record, decode_terminal_totals
 from node.ledger.windows import decode_windows
-
-T = TypeVar("T")
 
 _STATUS_TIMEOUT_S: Final = 1.0
 _STATUS_MAX_AGE_S: Final = 2.0
@@ -140,7 +138,9 @@ class SalesSource:
             while self._idle:
                 self._idle.popitem()[1].close()
 
-    def read(self, merchant: str, day: date, consume: Callable[[Day], T], wait_s: float = 0) -> T:
+    def read[T](
+        self, merchant: str, day: date, consume: Callable[[Day], T], wait_s: float = 0
+    ) -> T:
         """Stream one day of a merchant's sales from a node to a callback, and return its result.
 
         The day is marked as incomplete if no leader confirms a node's view within `wait_s`.
@@ -171,7 +171,7 @@ class SalesSource:
             self._expires = 0.0
         return None
 
-    def _read_from_any(
+    def _read_from_any[T](
         self, merchant: str, day: date, consume: Callable[[Day], T], index: int | None
     ) -> T:
         """Read a day's sales from the first node that has applied `index` or, with None, responds.

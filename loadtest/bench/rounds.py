@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cache
 from time import perf_counter
-from typing import Final, TypeVar
+from typing import Final
 
 import grpc.aio
 import psutil
@@ -47,12 +47,11 @@ UNARY_ECHO: Final = "unary echo"
 """In a stream comparison: the echo under unary calls, with the same number in flight."""
 
 _LIMITER_START_S: Final = 0.5
-_Subject = TypeVar("_Subject")
 
 
 def interleave[Subject](
-    subjects: Sequence[_Subject], rounds: int
-) -> Iterator[tuple[int, list[_Subject]]]:
+    subjects: Sequence[Subject], rounds: int
+) -> Iterator[tuple[int, list[Subject]]]:
     """Yield each benchmark round's number and measurement order, rotating what goes first.
 
     Rounds are numbered from 1.

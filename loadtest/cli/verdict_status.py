@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from deploy import own_files
 from loadtest.cli.params import GroupedCommand, OutputFile
 from loadtest.evidence.ruling import Ruling
-
-_Command = TypeVar("_Command", bound=Callable[..., None])
 
 NOT_RUN: Final = "not-run"
 """The ruling of a drill that has no verdict."""
@@ -50,7 +48,9 @@ class JunitCommand(GroupedCommand):
         return {name: value for name, value in values.items() if isinstance(value, str)}
 
 
-def junit_option(unfinished_xml: Callable[[click.Context], str]) -> Callable[[_Command], _Command]:
+def junit_option[Command: Callable[..., None]](
+    unfinished_xml: Callable[[click.Context], str],
+) -> Callable[[Command], Command]:
     """Build a `--junit` option that writes `unfinished_xml` to its file before anything can fail.
 
     CI therefore never reads an earlier run's result. The command must be a `JunitCommand`.

@@ -6,10 +6,6 @@ A run either returns a result or is "not run". Ctrl-C always ends the series.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
-
-_Job = TypeVar("_Job")
-_Result = TypeVar("_Result")
 
 
 class DrillNotRun(Exception):
@@ -20,7 +16,7 @@ class DrillNotRun(Exception):
         self.error = reason if isinstance(reason, Exception) else self
 
 
-def attempt[Job, Result](run: Callable[[_Job], _Result], job: _Job) -> _Result | DrillNotRun:
+def attempt[Job, Result](run: Callable[[Job], Result], job: Job) -> Result | DrillNotRun:
     """Run one drill job, and return its result or its error as `DrillNotRun`.
 
     Errors are not raised, because the other jobs have clusters of their own.
@@ -34,8 +30,8 @@ def attempt[Job, Result](run: Callable[[_Job], _Result], job: _Job) -> _Result |
 
 
 def run_series[Job, Result](
-    jobs: Iterable[_Job], run: Callable[[_Job], _Result]
-) -> Iterator[tuple[_Job, _Result | DrillNotRun]]:
+    jobs: Iterable[Job], run: Callable[[Job], Result]
+) -> Iterator[tuple[Job, Result | DrillNotRun]]:
     """Run drill jobs one after another, and yield each job with its result.
 
     The next job is taken only when the caller continues, so the caller can save a result, queue a

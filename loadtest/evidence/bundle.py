@@ -27,7 +27,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -76,8 +76,6 @@ FORMAT: Final = 12
 """The evidence format that this release writes; docs/evidence.md lists the differences."""
 _LEDGER_FORMAT: Final = 1
 _BLOCK_BYTES: Final = 65_536
-
-_T = TypeVar("_T")
 
 
 class EvidenceError(ValueError):
@@ -309,7 +307,7 @@ def seal(folder: Path, manifest: Manifest) -> None:
     write_atomically(folder / MANIFEST, msgspec.json.format(msgspec.json.encode(sealed), indent=2))
 
 
-def read_json[T](path: Path, kind: type[_T]) -> _T:
+def read_json[T](path: Path, kind: type[T]) -> T:
     """Decode a JSON evidence file as the type `kind`. Raises `EvidenceError`."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)

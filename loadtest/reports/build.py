@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
-from typing import Final, TypeVar
+from typing import Final
 
 from deploy.bilingual import same
 from deploy.clusters.interface import SITE
@@ -56,8 +56,6 @@ from loadtest.reports.rehearsal import rule_operations
 from loadtest.reports.usage_plot import plot_usage
 from loadtest.reports.verdict_text import describe_title, describe_verdict
 from loadtest.verdicts.text import FOLLOW_UP_HARMS, count_other_harms
-
-_Interval = TypeVar("_Interval", Span, LeaderTerm)
 
 TERMINATING_FAULTS: Final = frozenset({"kill", "stop", "lose-disk"})
 """Faults that terminate a node."""
@@ -315,7 +313,7 @@ def _build_timeline(
         """Convert a timestamp to seconds since the load began, clamped to the load period."""
         return min(max(0.0, _seconds_since_load_start(at_ms, figures)), length_s)
 
-    def clamp_span(span: _Interval) -> _Interval:
+    def clamp_span[Interval: (Span, LeaderTerm)](span: Interval) -> Interval:
         """Return a span in seconds since the load began, clamped to the load period."""
         until_s = None if span.until_s is None else clamp_to_load(span.until_s)
         return replace(span, from_s=clamp_to_load(span.from_s), until_s=until_s)

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from loadtest.reports.model import DrillReport, LeaderTerm, Span
-
-_Interval = TypeVar("_Interval", Span, LeaderTerm)
 
 
 def share_scales(report: DrillReport, compared: Sequence[DrillReport]) -> DrillReport:
@@ -33,8 +30,8 @@ def share_scales(report: DrillReport, compared: Sequence[DrillReport]) -> DrillR
 
 
 def _close[Interval: (Span, LeaderTerm)](
-    intervals: Iterable[_Interval], end_s: float
-) -> tuple[_Interval, ...]:
+    intervals: Iterable[Interval], end_s: float
+) -> tuple[Interval, ...]:
     # An open interval would reach the end of the longer run, and look like an outage there.
     return tuple(
         replace(each, until_s=end_s) if each.until_s is None else each for each in intervals

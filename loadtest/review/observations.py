@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from statistics import fmean
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -51,7 +51,6 @@ _FORCED: Final = "--allow-data-loss"
 _ORDINARY_MS: Final = 2_000.0
 _RECOVERED_MS: Final = 1_000.0  # every scenario holds its fault this long after a recovery
 _IN_FLIGHT_MS: Final = 200.0  # a payment scheduled this long before a fault may be delayed by it
-_E = TypeVar("_E")
 
 
 class SteadyState(msgspec.Struct, frozen=True, tag="steady"):
@@ -442,7 +441,7 @@ def _was_forced(events: Sequence[AnyEvent]) -> bool:
     return any(_FORCED in each.command for each in _events_of_type(OperatorCommand, events))
 
 
-def _events_of_type[E](kind: type[_E], events: Sequence[AnyEvent]) -> list[_E]:
+def _events_of_type[E](kind: type[E], events: Sequence[AnyEvent]) -> list[E]:
     """Return the drill events that are instances of one event class."""
     return [each for each in events if isinstance(each, kind)]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from msgspec import UNSET, UnsetType
 
@@ -35,7 +35,6 @@ MAX_ADDED_LATENCY_MS: Final = 200.0
 """A failure is tolerated only within these three limits, in every run."""
 
 _SEVERITY: Final = list(DowntimeEnd)
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -390,8 +389,8 @@ def left_out(plan: Plan) -> list[str]:
 
 
 def samples[T](
-    runs: Sequence[Run], scenario: Scenario, kind: type[_T], *, waits: bool = False
-) -> list[_T]:
+    runs: Sequence[Run], scenario: Scenario, kind: type[T], *, waits: bool = False
+) -> list[T]:
     """Return one scenario's measurements of the type `kind`, from the runs that wait or do not."""
     found = (run.observations.get(scenario.name) for run in runs if run.waits == waits)
     return [each for each in found if isinstance(each, kind)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -53,8 +53,6 @@ LEDGER_POLL_S: Final = 1.0
 """How often it reads the ledger meanwhile."""
 
 _ONLINE_TYPES: Final = frozenset(MESSAGE_TYPE[kind] for kind in ONLINE_KINDS)
-
-T = TypeVar("T")
 
 
 class Authoriser:

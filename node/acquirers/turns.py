@@ -8,12 +8,10 @@
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from typing import Final, TypeVar
+from typing import Final
 
 URGENT_TURNS_MAX: Final = 7
 """After this many reversals and voids in a row, a waiting capture or refund gets a turn."""
-
-T = TypeVar("T")
 
 
 class _RoundRobin[T]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 import grpc.aio
@@ -28,7 +28,6 @@ MAX_NAME_LENGTH: Final = 100
 
 Context = grpc.aio.ServicerContext[Any, Any]
 ExportSelection = Callable[[Selection], AsyncIterator[list[str]]]
-Request = TypeVar("Request", bound=Message)
 
 
 def build_handler(

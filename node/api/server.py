@@ -6,7 +6,7 @@ A node has a payment port and a control port. Both offer health checks and refle
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 import grpc.aio
@@ -21,8 +21,6 @@ from node.api.health import Health
 from node.api.port_sockets import PEER_TIMEOUT_MS
 from node.api.rpc import RpcServer
 from node.api.shedding import AdmissionQueue
-
-Request = TypeVar("Request", bound=Message)
 
 
 def deserializer[Request: Message](message: type[Request]) -> Callable[[bytes], Request | None]:

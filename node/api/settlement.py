@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from time import perf_counter
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import grpc
 import grpc.aio
@@ -179,8 +179,6 @@ class SettleStreamHandler:
             await self._to_write.wait()
 
 
-Request = TypeVar("Request", bound=Message)
-
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
@@ -255,7 +253,7 @@ class SettlementService:
             raise Refused(rejection_for_refusal(found))
         return messages.interim_reply(found, request.merchant_id)
 
-    async def _execute(
+    async def _execute[Request: Message](
         self,
         request: Request,
         to_command: Callable[[Request], Command | list[FieldProblem]],
@@ -294,7 +292,7 @@ class SettlementService:
                 context.set_trailing_metadata(((TIMING_KEY, f"{text},lag={lag_ms:.2f}"),))
         return answer
 
-    def _unary_handler(
+    def _unary_handler[Request: Message](
         self,
         method: str,
         message: type[Request],

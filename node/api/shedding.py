@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.records import PROBE_HEADER
 from node.settings import Limits
@@ -28,8 +28,6 @@ SHEDS_PER_TURN: Final = 64
 
 _HEALTH_CHECK: Final = b"/grpc.health.v1.Health/Check"
 _INQUIRE: Final = b"/kessai.settlement.v1.Settlement/Inquire"
-
-Call = TypeVar("Call")
 
 
 def has_priority(method: bytes, metadata: Container[object]) -> bool:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -66,8 +66,6 @@ from node.window_keeper import WindowKeeper
 QUORUM_CHECK_MS = 50
 READS_BOUND = 4096
 CLIENT_READ_SLOTS = 64
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class ReplicatedLedger:
@@ -230,7 +228,7 @@ class ReplicatedLedger:
         self.driver.process(make_input(number))
         return answer
 
-    async def _read(self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _read[**P, T](self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Read the ledger in a worker thread. Raises `StorageDown`."""
         work = partial(read, *args, **kwargs)
         try:
@@ -238,7 +236,9 @@ class ReplicatedLedger:
         except (StoreFailed, StoreClosed) as problem:
             raise StorageDown(str(problem), self.leader_endpoint()) from problem
 
-    async def _read_for_client(self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _read_for_client[**P, T](
+        self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Read the ledger for a client, with bounded concurrency. Raises `Overloaded`.
 
         A backlog waits outside the thread pool: a probe delayed there can cause a site failover.

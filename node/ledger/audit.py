@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -64,8 +64,6 @@ UNSUMMED: Final[dict[Table, Callable[[bytes], object]]] = {
     Table.ARCHIVED: decode_count,
 }
 """Decoders of the tables that cannot be recomputed from the records."""
-
-Row = TypeVar("Row")
 
 
 def verify(storage: LedgerStorage) -> list[str]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -29,7 +29,6 @@ from node.ledger.sums import (
 from node.ledger.tables import LedgerStorage, Record, Table, account_key, claim_key, closing_key
 from node.ledger.windows import decode_windows
 
-T = TypeVar("T")
 Rows = Iterable[tuple[str, bytes]]
 
 
@@ -129,7 +128,7 @@ class IncrementalAudit:
     def add(self, inserted: Mapping[Table, Rows]) -> int:
         """Add new ledger rows to the running sums, and return their records' highest log index."""
 
-        def decode_inserted_rows(table: Table, decode: Callable[[bytes], T]) -> dict[str, T]:
+        def decode_inserted_rows[T](table: Table, decode: Callable[[bytes], T]) -> dict[str, T]:
             """Decode the rows that were added to a ledger table since the last audit."""
             return self._decode_rows(table, inserted.get(table, ()), decode)
 
@@ -388,13 +387,15 @@ class IncrementalAudit:
                     f"{table} {key}: held by {holder!r}, its records say {expected}"
                 )
 
-    def _read_decoded_rows(
+    def _read_decoded_rows[T](
         self, table: Table, keys: Collection[str], decode: Callable[[bytes], T]
     ) -> dict[str, T]:
         """Read and decode the rows of a ledger table that exist among `keys`."""
         return self._decode_rows(table, self._ledger.get(table, keys).items(), decode)
 
-    def _decode_rows(self, table: Table, rows: Rows, decode: Callable[[bytes], T]) -> dict[str, T]:
+    def _decode_rows[T](
+        self, table: Table, rows: Rows, decode: Callable[[bytes], T]
+    ) -> dict[str, T]:
         """Decode ledger rows into a dict, and report undecodable ones as audit problems."""
         return dict(audit.decode_rows(table, rows, decode, self._report))
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractContextManager, aclosing
 from pathlib import Path
 from time import perf_counter
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -55,8 +55,6 @@ from node.storage.selection import Selection
 from node.telemetry import Telemetry
 from node.time_correction import submit_correction
 from node.window_keeper import WindowKeeper
-
-T = TypeVar("T")
 
 
 class PostgresLedger:
@@ -177,7 +175,7 @@ class PostgresLedger:
         seen = await self.committer.fetch(read_totals)
         return self._decode(seen, lambda: read_totals(seen.rows, seen.stamp_ms, seen.index))
 
-    def _decode(self, seen: Transaction, read: Callable[[], T]) -> T:
+    def _decode[T](self, seen: Transaction, read: Callable[[], T]) -> T:
         """Run a read on a transaction's rows. Raises `StorageDown` if one is damaged."""
         try:
             with identify_damaged_rows(seen.rows.fetched):

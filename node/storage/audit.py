@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -15,8 +15,6 @@ from node.replication.log import Entry, chain_hash
 from node.storage import ledger_tables
 from node.storage.schema import check_pages
 from node.storage.snapshot import FrozenLedger, ReadView
-
-T = TypeVar("T")
 
 _PROBLEMS_SHOWN: Final = 5
 _INDEX_BATCH_ROWS: Final = 10_000
@@ -56,7 +54,7 @@ class Progress:
         self.done += count
         self._report(min(99, 100 * self.done // max(1, self.total)))
 
-    def track(self, items: Iterable[T]) -> Iterator[T]:
+    def track[T](self, items: Iterable[T]) -> Iterator[T]:
         """Yield the items, counting each one as audit progress."""
         for item in items:
             self.done += 1

@@ -9,7 +9,6 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TypeVar
 
 import apsw
 
@@ -47,9 +46,6 @@ from node.storage.rounds import WriteScheduler
 from node.storage.snapshot import FrozenLedger, SnapshotFile
 from node.storage.space import Space
 from node.storage.views import ViewKind
-
-T = TypeVar("T")
-F = TypeVar("F")
 
 
 class Storage(ABC):
@@ -407,7 +403,7 @@ class Storage(ABC):
                     raise SnapshotFailed(f"the ledger cannot be read now: {problem}") from problem
                 raise
 
-    def _read_at(
+    def _read_at[F, T](
         self,
         index: int,
         freeze: Callable[[], F],

@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from functools import cache
 from itertools import groupby, islice
 from operator import itemgetter
-from typing import Annotated, Final, Protocol, TypeVar
+from typing import Annotated, Final, Protocol
 
 import msgspec
 
@@ -52,7 +52,6 @@ _FIRST: Final = itemgetter(0)
 _NUMBER: Final = re.compile(r"\d+(E\d+)?")
 _PROGRESS: Final = '{"kind":"progress"}'
 
-_Bound = TypeVar("_Bound", int, str)
 Rrn = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-F]{12}\Z")]
 Pages = Iterator[list[Record]]
 Rank = tuple[int, ...]
@@ -311,10 +310,10 @@ def locate_ranks(
 
 
 def merge_ranges[Bound: (int, str)](
-    ranges: Iterable[tuple[_Bound, _Bound]],
-) -> Iterator[tuple[_Bound, _Bound]]:
+    ranges: Iterable[tuple[Bound, Bound]],
+) -> Iterator[tuple[Bound, Bound]]:
     """Join those of some sorted ranges that overlap."""
-    joined: tuple[_Bound, _Bound] | None = None
+    joined: tuple[Bound, Bound] | None = None
     for first, last in ranges:
         if joined and first <= joined[1]:
             joined = joined[0], max(joined[1], last)
@@ -326,7 +325,7 @@ def merge_ranges[Bound: (int, str)](
         yield joined
 
 
-def is_in_ranges[Bound: (int, str)](value: _Bound, ranges: Sequence[tuple[_Bound, _Bound]]) -> bool:
+def is_in_ranges[Bound: (int, str)](value: Bound, ranges: Sequence[tuple[Bound, Bound]]) -> bool:
     """Whether one of the ranges from `merge_ranges` has this value."""
     at = bisect_right(ranges, value, key=_FIRST)
     return at > 0 and value <= ranges[at - 1][1]

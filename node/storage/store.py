@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, closing, contextmanage
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import apsw
 
@@ -53,7 +53,6 @@ from node.storage.unflushed_rows import merge
 from node.storage.views import FlushHold, OpenViews, ViewKind
 
 Queue = SimpleQueue[Request]
-T = TypeVar("T")
 
 
 class Store(Storage):
@@ -439,7 +438,7 @@ class Store(Storage):
         self._discard_snapshot()
         return self._copy_ledger(f"snapshot-{secrets.token_hex(4)}", lambda made: made)
 
-    def _copy_ledger(self, suffix: str, finish: Callable[[SnapshotFile], T]) -> Future[T]:
+    def _copy_ledger[T](self, suffix: str, finish: Callable[[SnapshotFile], T]) -> Future[T]:
         """Make a snapshot file in the background, and return a future of `finish` for it."""
         flushed, token = self._database.flushed, object()
 
@@ -464,7 +463,7 @@ class Store(Storage):
 
         return self._track_job(self._read_at(0, open_view, copy))
 
-    def _track_job(self, job: Future[T]) -> Future[T]:
+    def _track_job[T](self, job: Future[T]) -> Future[T]:
         """Make `close` wait for a job, and return it."""
         self._jobs.add(job)
         job.add_done_callback(self._jobs.discard)

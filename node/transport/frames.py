@@ -8,7 +8,7 @@ handshake, and any other change needs a higher `WIRE_FORMAT`.
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -25,7 +25,6 @@ PING: Final = bytes(4)
 """An empty frame."""
 
 Body = bytes | bytearray
-T = TypeVar("T")
 
 
 class FrameError(ValueError):

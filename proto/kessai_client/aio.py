@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from kessai_client.client import BaseClient
 from kessai_client.connection import AsyncConnection, advance
@@ -15,8 +15,6 @@ from kessai_client.outcomes import Outcome
 from kessai_client.request import Request, Total
 from kessai_client.results import Receipt, Transaction
 from kessai_client.transport import AsyncChannelPool
-
-T = TypeVar("T")
 
 
 class AsyncClient(BaseClient[Coroutine[Any, Any, Receipt], AsyncChannelPool], AsyncConnection):

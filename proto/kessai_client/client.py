@@ -6,7 +6,7 @@ import datetime
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TypeVar, Unpack
+from typing import Unpack
 
 from msgspec.structs import replace
 
@@ -22,8 +22,6 @@ from kessai_client.transaction_options import PaymentOptions, check_option_names
 from kessai_client.transport import BasePool, ChannelPool
 from kessai_client.validation import validate
 from kessai_wire.values import Service
-
-ReceiptT = TypeVar("ReceiptT")
 
 
 class BaseClient[ReceiptT, PoolT: BasePool](Connection[PoolT]):

@@ -9,7 +9,7 @@ import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from kessai_client.cluster import ClusterView
 from kessai_client.discovery import Operation, Step, run_operation
@@ -17,8 +17,6 @@ from kessai_client.exceptions import ConfigurationError
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import AsyncChannelPool, BasePool, ChannelPool, run_call_async
 
-T = TypeVar("T")
-PoolT = TypeVar("PoolT", bound=BasePool)
 StrPath = str | os.PathLike[str]
 
 
@@ -103,7 +101,7 @@ class BlockingConnection(Connection[ChannelPool]):
         """Create a pool of blocking gRPC channels to the nodes."""
         return ChannelPool(tls, server_name=server_name)
 
-    def _run(self, operation: Operation[T]) -> T:
+    def _run[T](self, operation: Operation[T]) -> T:
         """Check that the connection is usable, then run `operation` and return its result."""
         self._check_usable()
         return run_operation(operation, self._channels)
@@ -144,7 +142,7 @@ class AsyncConnection(Connection[AsyncChannelPool]):
             self._channels.discard()
         self._loop = loop
 
-    async def _run(
+    async def _run[T](
         self,
         operation: Operation[T],
         run_step: Callable[[Operation[T]], Awaitable[Step | list[T]]] | None = None,

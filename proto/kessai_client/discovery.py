@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Generator
 from dataclasses import replace
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import msgspec
 
@@ -22,10 +22,9 @@ from kessai_client.transport import BasePool, ChannelPool, monotonic_ms, run_cal
 from kessai_client.wire import AttemptResult
 from kessai_wire import settlement_pb2 as pb
 
-T = TypeVar("T")
 Step = tuple[RecordedCall, float]
 """A call to run, and its time limit in milliseconds."""
-Operation = Generator[Step, None, T]
+type Operation[T] = Generator[Step, None, T]
 """Yields the calls that it needs. Run each to completion before advancing the generator."""
 
 LIST_NODES: Final = Request("", "", 0, call=Call.LIST_NODES)

@@ -18,9 +18,8 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-T = TypeVar("T")
 _Outcome = tuple[Any, BaseException | None]
 _Job = tuple[Callable[[], Any], "queue.SimpleQueue[_Outcome]"]
 

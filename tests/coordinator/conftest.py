@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import secrets
 from collections.abc import AsyncIterator, Callable
-from typing import TypeVar
 
 import pytest_asyncio
 
@@ -31,8 +30,6 @@ from coordinator.runtime.clocks import wall_ms
 from tests.etcd_cluster import EtcdCluster
 from tests.waiting import until_async
 
-Wanted = TypeVar("Wanted")
-
 SITE = "east"
 PATIENCE_S = 15.0
 """Long enough for anything that happens at all; nothing is measured with it."""
@@ -51,7 +48,7 @@ class Replica:
         self.me = me
         self.events = told
 
-    async def wait_for(self, kind: type[Wanted]) -> Wanted:
+    async def wait_for[Wanted](self, kind: type[Wanted]) -> Wanted:
         """Wait for the first event of `kind`, and return it."""
         await until_async(lambda: self.all(kind))
         return self.all(kind)[0]
@@ -89,7 +86,7 @@ class Replica:
         """Wait until the latest leader that this replica has seen is that of `epoch`."""
         await until_async(lambda: [seen.epoch for seen in self.all(LeaderSeen)][-1:] == [epoch])
 
-    def all(self, kind: type[Wanted]) -> list[Wanted]:
+    def all[Wanted](self, kind: type[Wanted]) -> list[Wanted]:
         """Return all recorded election events of type `kind`."""
         return [event for event in self.events if isinstance(event, kind)]
 

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final, TypeVar
+from typing import Final
 
-_T = TypeVar("_T")
-_Cell = TypeVar("_Cell")
 Columns = Sequence[Sequence[str]]
 """The cells of several rows: one sequence for each position."""
 
@@ -48,11 +46,9 @@ def locate_texts(column: Sequence[str], texts: Collection[str]) -> list[int]:
     return [index for index, text in enumerate(column) if text in texts]
 
 
-def parse_column[Cell, T](
-    parser: Callable[[_Cell], _T], column: Sequence[_Cell]
-) -> list[_T | None]:
+def parse_column[Cell, T](parser: Callable[[Cell], T], column: Sequence[Cell]) -> list[T | None]:
     """Parse each distinct cell once. None stands for a cell that the parser refuses."""
-    results: dict[_Cell, _T | None] = dict.fromkeys(column)
+    results: dict[Cell, T | None] = dict.fromkeys(column)
     for cell in results:
         try:
             results[cell] = parser(cell)
@@ -68,11 +64,11 @@ def find_unparsed(*columns: Sequence[object]) -> Iterator[int]:
             yield from [index for index, each in enumerate(column) if each is None]
 
 
-def once_per_value[T](parser: Callable[..., _T]) -> Callable[..., _T | None]:
+def once_per_value[T](parser: Callable[..., T]) -> Callable[..., T | None]:
     """Cache a parser across chunks, and make it return None for what it refuses."""
 
     @lru_cache(maxsize=_CACHED_VALUES)
-    def parse(*cells: object) -> _T | None:
+    def parse(*cells: object) -> T | None:
         """Call the parser."""
         try:
             return parser(*cells)

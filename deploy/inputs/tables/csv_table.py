@@ -10,7 +10,7 @@ from functools import cached_property
 from itertools import islice
 from operator import itemgetter
 from pathlib import Path
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from deploy.inputs.tables import totals
 from deploy.inputs.tables.applied_mapping import AppliedMapping, adapt_columns
@@ -54,7 +54,6 @@ from deploy.inputs.tables.units import StatedUnits
 from deploy.inputs.tables.unruled_parts import FilledColumns, UnruledPartsError, advise_on_draft
 from deploy.inputs.values import InputError, parse_signed_amount, quote
 
-_T = TypeVar("_T")
 _TIME_OF_DAY: Final = re.compile(r"\D*(\d\d?[:：時]|\d{5,6}$|1970\D)")
 _SPECIAL_CELLS: Final = frozenset({BrokenCell, MergedCell})
 
@@ -138,7 +137,7 @@ class CsvTable:
         parts: Iterator[Row | list[object]] = self.read(None)
         return (each for each in parts if isinstance(each, Row))
 
-    def read(self, parse: ChunkParser[_T] | None) -> Iterator[Row | list[_T]]:
+    def read[T](self, parse: ChunkParser[T] | None) -> Iterator[Row | list[T]]:
         """Like `rows_and_totals`, but yield the results of `parse` for each run of plain rows."""
         self._rows = 0
         self._skipped.clear()
@@ -206,7 +205,7 @@ class CsvTable:
     def _scan_values(self) -> Iterator[Sequence[str]]:
         return self._scan(lambda e: zip(*e.values, strict=True), lambda row: row.values)
 
-    def _scan(self, parse: ChunkParser[_T] | None, convert: Callable[[Row], _T]) -> Iterator[_T]:
+    def _scan[T](self, parse: ChunkParser[T] | None, convert: Callable[[Row], T]) -> Iterator[T]:
         """Yield a result for each data row: from `parse` if it is plain, or else from `convert`."""
         with _reading(self.path):
             for item in self._classify(self._is_final_sum, parse):
@@ -388,12 +387,12 @@ class CsvTable:
     def _positions(self) -> list[tuple[Column, int]]:
         return [(each, self.found[each.name]) for each in self._columns]
 
-    def _classify(
+    def _classify[T](
         self,
         is_final_sum: Callable[[Record], bool],
-        parse: ChunkParser[_T] | None,
+        parse: ChunkParser[T] | None,
         accept: Callable[[Chunk], None] = lambda chunk: None,
-    ) -> Iterator[tuple[Record, list[int], str, str] | list[_T]]:
+    ) -> Iterator[tuple[Record, list[int], str, str] | list[T]]:
         """Yield each record below the header with its labels, any reason to skip, and any doubt.
 
         With `parse`, yield the plain rows of a CSV file as `PlainRows.read` does.
@@ -401,7 +400,7 @@ class CsvTable:
         positions, ignored = self._positions(), self.mapping.ignored_lines
         kinds = RowKinds(self._header, positions, ignored, self._units_line, is_final_sum)
         header_line = self._header.record.line
-        items: Iterator[Record | list[_T]] = islice(self._source.records(header_line), 1, None)
+        items: Iterator[Record | list[T]] = islice(self._source.records(header_line), 1, None)
         if parse and isinstance(self._source, CsvSource):
             plain = PlainRows(
                 source=self._source,

@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import compress
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from deploy.inputs.tables import totals
 from deploy.inputs.tables.applied_mapping import AppliedMapping
@@ -27,8 +27,7 @@ from deploy.inputs.tables.records import (
 from deploy.inputs.tables.row_kinds import RowKinds
 from deploy.inputs.tables.split_numbers import find_split_rows
 
-_T = TypeVar("_T")
-ChunkParser = Callable[[Chunk], Iterable[_T | None]]
+type ChunkParser[T] = Callable[[Chunk], Iterable[T | None]]
 """Returns a result for each row, or None for one that must be read by itself.
 
 It runs ahead of the rows that are read by themselves, so it must have no side effects, and may
@@ -54,9 +53,9 @@ class PlainRows:
     kinds: RowKinds
     rules: AppliedMapping
 
-    def read(
-        self, parse: ChunkParser[_T], accept: Callable[[Chunk], None]
-    ) -> Iterator[Record | list[_T]]:
+    def read[T](
+        self, parse: ChunkParser[T], accept: Callable[[Chunk], None]
+    ) -> Iterator[Record | list[T]]:
         """Yield the results for each run of plain rows, and the other records between the runs.
 
         `accept` is called with the rows of each run.
@@ -73,7 +72,7 @@ class PlainRows:
                     self.kinds.note_data(run.values[0])
                     self.rules.note_kept(run.values)
                     accept(run)
-                    yield cast("list[_T]", results[start:end])
+                    yield cast("list[T]", results[start:end])
                 start = bisect_right(chunk.lines, line)
                 if line < batch.lines[-1]:
                     yield self.source.record_at(batch, bisect_left(batch.lines, line))

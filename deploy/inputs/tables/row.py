@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from deploy.inputs.tables.mapping import advise_on_value, format_rule
 from deploy.inputs.tables.records import FormattedCell
@@ -17,8 +16,6 @@ from deploy.inputs.values import (
     UnknownZoneError,
     quote,
 )
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +39,7 @@ class Row:
         """The cell's text; empty if the file lacks the column."""
         return self.cells.get(column, "")
 
-    def parse(self, column: str, parser: Callable[[str], _T]) -> _T:
+    def parse[T](self, column: str, parser: Callable[[str], T]) -> T:
         """Parse a cell. A `ValueError` becomes an `InputError` with file, line and column."""
         try:
             return parser(self[column])

@@ -8,34 +8,32 @@ must be one that msgspec can decode.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
-from typing import Any, Final, TypeVar
-
-_T = TypeVar("_T")
+from typing import Any, Final
 
 
 class Scratch:
     """Stores, sorts, partitions and joins rows in memory."""
 
-    def store(self, rows: Iterable[_T], kind: object) -> Sequence[_T]:
+    def store[T](self, rows: Iterable[T], kind: object) -> Sequence[T]:
         """Keep rows, so that they can be read more than once."""
         return tuple(rows)
 
-    def sort(
+    def sort[T](
         self,
-        rows: Iterable[_T],
+        rows: Iterable[T],
         kind: object,
-        key: Callable[[_T], Any] | None = None,
+        key: Callable[[T], Any] | None = None,
         *,
         reverse: bool = False,
-    ) -> Sequence[_T]:
+    ) -> Sequence[T]:
         """Sort rows. Those with equal keys keep their order."""
         ordered = list(rows)
         ordered.sort(key=key, reverse=reverse)
         return ordered
 
-    def partition(
-        self, rows: Iterable[_T], kind: object, key: Callable[[_T], str]
-    ) -> Sequence[Sequence[_T]]:
+    def partition[T](
+        self, rows: Iterable[T], kind: object, key: Callable[[T], str]
+    ) -> Sequence[Sequence[T]]:
         """Divide rows into partitions with so few keys that a dict of them fits into memory.
 
         Rows keep their order within a partition. A key gets the same partition in every call, so
@@ -43,13 +41,13 @@ class Scratch:
         """
         return [tuple(rows)]
 
-    def look_up(
-        self, keys: Iterable[str], table: Iterable[tuple[str, _T]], kind: object
-    ) -> Sequence[_T | None]:
+    def look_up[T](
+        self, keys: Iterable[str], table: Iterable[tuple[str, T]], kind: object
+    ) -> Sequence[T | None]:
         """Return, for each key in turn, the last value that `table` has for it, or None."""
         return tuple(map(dict(table).get, keys))
 
-    def to_set(self, rows: Iterable[_T], kind: object) -> Container[_T]:
+    def to_set[T](self, rows: Iterable[T], kind: object) -> Container[T]:
         """Keep rows for membership tests, which are fastest in ascending order."""
         return frozenset(rows)
 

@@ -18,7 +18,7 @@ from itertools import islice
 from operator import itemgetter
 from pathlib import Path
 from types import GenericAlias
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 from zlib import crc32
 
 import msgspec
@@ -26,7 +26,6 @@ import msgspec
 from loadtest.client.scratch import Scratch
 from loadtest.client.scratch.rows import FileRows, SharedFile
 
-_T = TypeVar("_T")
 _BLOCK_ROWS: Final = 128
 
 
@@ -62,16 +61,16 @@ class RowWriter[T]:
     def __init__(self, file: _TemporaryFile, block_rows: int) -> None:
         self._file = file
         self._block_rows = block_rows
-        self._block: list[_T] = []
-        self._rows: FileRows[_T] = FileRows(file, file.decode)
+        self._block: list[T] = []
+        self._rows: FileRows[T] = FileRows(file, file.decode)
 
-    def append(self, row: _T) -> None:
+    def append(self, row: T) -> None:
         """Add one row."""
         self._block.append(row)
         if len(self._block) >= self._block_rows:
             self._flush()
 
-    def finish(self, last_rows: Iterable[_T] = ()) -> FileRows[_T]:
+    def finish(self, last_rows: Iterable[T] = ()) -> FileRows[T]:
         """Add `last_rows`, and return all rows."""
         remaining = iter(last_rows)
         while True:
@@ -122,18 +121,18 @@ class DiskScratch(Scratch):
         """Begin a sequence in a file of its own."""
         return RowWriter(_TemporaryFile(self.directory, kind), self._block_rows)
 
-    def store(self, rows: Iterable[_T], kind: object) -> Sequence[_T]:
+    def store[T](self, rows: Iterable[T], kind: object) -> Sequence[T]:
         """Write rows to a file."""
         return self.writer(kind).finish(rows)
 
-    def sort(
+    def sort[T](
         self,
-        rows: Iterable[_T],
+        rows: Iterable[T],
         kind: object,
-        key: Callable[[_T], Any] | None = None,
+        key: Callable[[T], Any] | None = None,
         *,
         reverse: bool = False,
-    ) -> Sequence[_T]:
+    ) -> Sequence[T]:
         """Sort rows in memory, a batch at a time, and merge the runs that this gives.
 
         The end of each batch is sorted again with the next. So rows that are nearly in order, as
@@ -157,18 +156,18 @@ class DiskScratch(Scratch):
             return runs[0]
         return self.store(heapq.merge(*runs, key=key, reverse=reverse), kind)
 
-    def partition(
-        self, rows: Iterable[_T], kind: object, key: Callable[[_T], str]
-    ) -> Sequence[Sequence[_T]]:
+    def partition[T](
+        self, rows: Iterable[T], kind: object, key: Callable[[T], str]
+    ) -> Sequence[Sequence[T]]:
         """Divide rows by a hash of their keys, which is the same in every process."""
         writers = self._partition_writers(kind)
         for row in rows:
             writers[self._partition_of(key(row))].append(row)
         return [each.finish() for each in writers]
 
-    def look_up(
-        self, keys: Iterable[str], table: Iterable[tuple[str, _T]], kind: Any
-    ) -> Sequence[_T | None]:
+    def look_up[T](
+        self, keys: Iterable[str], table: Iterable[tuple[str, T]], kind: Any
+    ) -> Sequence[T | None]:
         """Look up the keys of one partition at a time, and put the values back in order."""
         keys = self.store(keys, str)
         if not keys:
@@ -184,7 +183,7 @@ class DiskScratch(Scratch):
         ]
         return self.store((next(values[self._partition_of(key)]) for key in keys), kind | None)
 
-    def to_set(self, rows: Iterable[_T], kind: object) -> Container[_T]:
+    def to_set[T](self, rows: Iterable[T], kind: object) -> Container[T]:
         """Sort rows for binary searches."""
         return _SortedSet(self.sort(rows, kind))
 

@@ -10,9 +10,8 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, lru_cache
 from itertools import chain
-from typing import IO, Final, TypeVar, overload
+from typing import IO, Final, overload
 
-_T = TypeVar("_T")
 _CACHED_BLOCKS: Final = 32  # enough for the path of a binary search
 
 
@@ -31,11 +30,11 @@ class SharedFile:
         return block
 
 
-class FileRows(Sequence[_T]):
+class FileRows[T](Sequence[T]):
     """The rows in some blocks of a file. It can be read like a tuple."""
 
-    def __init__(self, file: SharedFile, decode: Callable[[bytes], list[_T]]) -> None:
-        def load(offset: int, size: int) -> list[_T]:
+    def __init__(self, file: SharedFile, decode: Callable[[bytes], list[T]]) -> None:
+        def load(offset: int, size: int) -> list[T]:
             """Read and decode one block."""
             return decode(file.read(offset, size))
 
@@ -46,7 +45,7 @@ class FileRows(Sequence[_T]):
         self._starts = array("q", [0])  # the number of rows before each block, then of all rows
 
     @cached_property
-    def _load_cached(self) -> Callable[[int, int], list[_T]]:
+    def _load_cached(self) -> Callable[[int, int], list[T]]:
         """Built at the first access by index, as most rows are only ever iterated over."""
         return lru_cache(_CACHED_BLOCKS)(self._load)
 
@@ -59,16 +58,16 @@ class FileRows(Sequence[_T]):
     def __len__(self) -> int:
         return self._starts[-1]
 
-    def __iter__(self) -> Iterator[_T]:
+    def __iter__(self) -> Iterator[T]:
         return chain.from_iterable(map(self._load, self._offsets, self._sizes, strict=True))
 
     @overload
-    def __getitem__(self, index: int) -> _T: ...
+    def __getitem__(self, index: int) -> T: ...
 
     @overload
-    def __getitem__(self, index: slice) -> tuple[_T, ...]: ...
+    def __getitem__(self, index: slice) -> tuple[T, ...]: ...
 
-    def __getitem__(self, index: int | slice) -> _T | tuple[_T, ...]:
+    def __getitem__(self, index: int | slice) -> T | tuple[T, ...]:
         if isinstance(index, slice):
             return tuple(self[each] for each in range(len(self))[index])
         position = range(len(self))[index]
@@ -76,10 +75,10 @@ class FileRows(Sequence[_T]):
         rows = self._load_cached(self._offsets[block], self._sizes[block])
         return rows[position - self._starts[block]]
 
-    def __add__(self, other: Iterable[_T]) -> tuple[_T, ...]:
+    def __add__(self, other: Iterable[T]) -> tuple[T, ...]:
         return (*self, *other)
 
-    def __radd__(self, other: Iterable[_T]) -> tuple[_T, ...]:
+    def __radd__(self, other: Iterable[T]) -> tuple[T, ...]:
         return (*other, *self)
 
     def __eq__(self, other: object) -> bool:

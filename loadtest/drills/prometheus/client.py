@@ -10,7 +10,7 @@ import ssl
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 from urllib.parse import urlencode, urlsplit
 
 import msgspec
@@ -26,8 +26,6 @@ _SET_CREDENTIALS: Final = f"set {USER_VARIABLE} and {PASSWORD_VARIABLE}, or {TOK
 _HINT: Final = "PromQL info:"  # Prometheus 2 puts these among the warnings
 _TIMEOUT_S: Final = 5.0
 _MAX_RESPONSE_BYTES: Final = 16 << 20
-
-_T = TypeVar("_T")
 
 
 class NoData(DrillFailed):
@@ -179,7 +177,7 @@ class PrometheusClient:
                 raise NoData(f"the rule {name} has no result: {rule.last_error or 'not evaluated'}")
         return rules
 
-    def _get(self, endpoint: str, parameters: dict[str, str], kind: type[_T]) -> _T:
+    def _get[T](self, endpoint: str, parameters: dict[str, str], kind: type[T]) -> T:
         """Call an API endpoint, and decode the `data` of its response as `kind`."""
         status, body = self._send_request(f"/api/v1/{endpoint}?{urlencode(parameters)}")
         if status == http.HTTPStatus.UNAUTHORIZED:

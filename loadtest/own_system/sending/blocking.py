@@ -15,7 +15,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 STUCK_S: Final = 10.0
 """A step is then interrupted, because not even a timeout can end the call."""
@@ -25,8 +25,6 @@ _GRACE_S: Final = 5.0
 
 _LEAST_SLEEP_S: Final = 0.0005
 _LEAST_CPU_S: Final = 0.02
-
-_T = TypeVar("_T")
 
 
 class Stuck(BaseException):
@@ -57,7 +55,7 @@ class BlockingMeter:
             signal.signal(signal.SIGUSR2, self._interrupt)
             threading.Thread(target=self._guard, args=(loop,), daemon=True).start()
 
-    def watch(self, method: str, work: Coroutine[Any, Any, _T]) -> Coroutine[Any, Any, _T]:
+    def watch[T](self, method: str, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         """Return `work`, with its steps counted under the name `method`."""
         return _Watched(self, method, work)
 
@@ -66,7 +64,7 @@ class BlockingMeter:
         recent_ms, self._recent_ms = self._recent_ms, {}
         return {method: round(ms, 1) for method, ms in recent_ms.items()}
 
-    def run_step(self, method: str, step: Callable[..., _T], *arguments: object) -> _T:
+    def run_step[T](self, method: str, step: Callable[..., T], *arguments: object) -> T:
         """Run one step of a coroutine."""
         before = resource.getrusage(resource.RUSAGE_THREAD)
         began_s = time.monotonic()
@@ -123,10 +121,10 @@ class BlockingMeter:
             raise Stuck
 
 
-class _Watched(Coroutine[Any, Any, _T], Generator[Any, Any, _T]):
+class _Watched[T](Coroutine[Any, Any, T], Generator[Any, Any, T]):
     """A coroutine whose steps run through a meter."""
 
-    def __init__(self, meter: BlockingMeter, method: str, work: Coroutine[Any, Any, _T]) -> None:
+    def __init__(self, meter: BlockingMeter, method: str, work: Coroutine[Any, Any, T]) -> None:
         self._meter = meter
         self._method = method
         self._work = work

@@ -19,13 +19,9 @@ from concurrent.futures import Executor, Future
 from contextvars import Context, copy_context
 from functools import partial
 from heapq import heappop, heappush
-from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple, Unpack
+from typing import Any, Final, Unpack
 
 import msgspec
-
-P = ParamSpec("P")
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 THREAD_MS = (0.05, 2.0)
 """Min and max duration of an executor job."""
@@ -230,7 +226,7 @@ def _close_unstarted(coroutine: object) -> None:
         coroutine.close()
 
 
-class _Task(asyncio.Task[T]):
+class _Task[T](asyncio.Task[T]):
     """A task whose hash is not its address, so that a set of tasks has one order in every run.
 
     `TaskGroup`, `wait` and `as_completed` all keep their tasks in sets.
@@ -310,7 +306,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """The process's monotonic clock, in seconds."""
         return self._zero_s + (self._timeline.now - self._began_ms) * self._rate / 1000.0
 
-    def call_soon(
+    def call_soon[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
         """Schedule `callback` after everything that is already due."""
@@ -321,7 +317,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     call_soon_threadsafe = call_soon
 
-    def call_later(
+    def call_later[*Ts](
         self,
         delay: float,
         callback: Callable[[*Ts], object],
@@ -331,7 +327,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Schedule `callback` in `delay` seconds of this process's clock."""
         return self._start_timer(self.time() + delay, callback, args, context)
 
-    def call_at(
+    def call_at[*Ts](
         self,
         when: float,
         callback: Callable[[*Ts], object],
@@ -358,7 +354,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Create a future attached to this loop."""
         return asyncio.Future(loop=self)
 
-    def create_task(
+    def create_task[T](
         self,
         coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
         *,
@@ -373,7 +369,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         task.add_done_callback(self._tasks.pop)
         return task
 
-    def run_in_executor(
+    def run_in_executor[*Ts, T](
         self, executor: object, func: Callable[[Unpack[Ts]], T], *args: *Ts
     ) -> asyncio.Future[T]:
         """Run `func` atomically after a short random delay."""
@@ -431,7 +427,7 @@ class _VirtualExecutor(Executor):
         self._loop = loop
         self._rng = rng
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule `fn` on the virtual loop, and return a future for its result."""
         future: Future[T] = Future()
 

@@ -9,7 +9,6 @@ import sys
 from asyncio.subprocess import PIPE
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -31,7 +30,6 @@ from tests.waiting import until_async
 
 ROOT = Path(__file__).resolve().parents[3]
 KEYS = Keys(CLUSTER)
-Record = TypeVar("Record", EventRecord, ReportRecord)
 
 
 class AutomaticFailoverCluster(TwoSiteSimulation):
@@ -40,7 +38,9 @@ class AutomaticFailoverCluster(TwoSiteSimulation):
     def __init__(self) -> None:
         super().__init__(mode=Mode.AUTOMATIC)
 
-    def records(self, of: type[Record], prefix: str) -> list[Record]:
+    def records[Record: (EventRecord, ReportRecord)](
+        self, of: type[Record], prefix: str
+    ) -> list[Record]:
         """Return the valid records of type `of` stored in etcd under `prefix`."""
         found = [of.from_json(pair.value) for pair in self.etcd.keyspace.list(prefix).pairs]
         return [each for each in found if each is not None]

@@ -6,7 +6,7 @@ By default the replica is `a1` of `{a1, a2, a3}` in site `a`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.election.messages import Campaign, ConfigurationSeen, LeaderSeen, Won
@@ -18,8 +18,6 @@ from node.replication.leader import Leader
 from node.replication.log import BEGINNING, GENESIS_HASH, Entry, chain_hash
 from node.replication.messages import Ack, Append, Message, Promise
 from tests.node.replication.timings import default_timings
-
-Kind = TypeVar("Kind")
 
 A1, A2, A3 = (ReplicaId(name, f"d{name}") for name in ("a1", "a2", "a3"))
 REVISION = 5

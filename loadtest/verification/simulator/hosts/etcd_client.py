@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.keyvalue import (
     Changed,
@@ -23,8 +23,6 @@ from loadtest.verification.simulator.hosts.etcd_server import SimEtcd
 from loadtest.verification.simulator.hosts.etcd_state import Watch, WatchResponse
 from loadtest.verification.simulator.loop import VirtualLoop
 from loadtest.verification.simulator.network import Network
-
-T = TypeVar("T")
 
 
 class SimLeaseKeepAlive:
@@ -246,7 +244,7 @@ class SimEtcdClient:
             raise Unavailable("etcd does not take connections") from None
         self._connected = True
 
-    async def _call(self, what: str, work: Callable[[], T], *, write: bool = False) -> T:
+    async def _call[T](self, what: str, work: Callable[[], T], *, write: bool = False) -> T:
         """Connect if needed and send a request. A write that times out raises `OutcomeUnknown`."""
         await self._connect()
         try:
@@ -255,7 +253,7 @@ class SimEtcdClient:
             problem = OutcomeUnknown if write else Unavailable
             raise problem(f"etcd: no answer to a {what} in time") from None
 
-    async def request(
+    async def request[T](
         self, what: str, work: Callable[[], T], within_s: float, *, write: bool = False
     ) -> T:
         """Send an operation to the simulated etcd, and return its result or raise its error.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.configuration import Configuration
 from coordinator.election.messages import ConfigurationSeen
@@ -26,8 +26,6 @@ from loadtest.verification.simulator.events import EventKind, EventSink
 from loadtest.verification.simulator.hosts.etcd_state import Keyspace, Lease, Lessor, Watches
 from loadtest.verification.simulator.loop import SeededRandom, Timeline, VirtualLoop
 from loadtest.verification.simulator.plan import CLUSTER, ETCD, EtcdProfile
-
-T = TypeVar("T")
 
 _COMPACTING_MS: Final = (3_000.0, 12_000.0)
 """Min and max interval between compactions."""
@@ -133,7 +131,7 @@ class SimEtcd:
 
     # -- requests --------------------------------------------------------------------------------
 
-    def serve(
+    def serve[T](
         self,
         who: str,
         what: str,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, NoReturn, Protocol, TypeVar, cast
+from typing import Any, Final, NoReturn, Protocol, cast
 
 import grpc
 import msgspec
@@ -17,11 +17,10 @@ from node.api.errors import UNFORESEEN
 from node.api.settlement import SettlementService
 from node.engine import EngineError, Payments
 
-P = TypeVar("P")
 """The type of the process that handles a call."""
 
 
-class ServerHost(Protocol[P]):
+class ServerHost[P](Protocol):
     """A simulated host that accepts calls. `running` and `loop` are None while it is down."""
 
     name: str

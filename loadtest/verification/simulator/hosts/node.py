@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -36,8 +36,6 @@ from node.group_commit import FixedPacer
 from node.replication.interface import Event, HaltCause, PeerRefused
 from node.replication.messages import Offer, PeerMessage
 from node.storage import SnapshotFile, StoreFull, StoreRefused
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)

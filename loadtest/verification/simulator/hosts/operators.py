@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -31,8 +31,6 @@ from loadtest.verification.simulator.plan import CLUSTER
 from node.ledger.commands import WITHOUT_RECORD, Command, Service, Type, decode_batch
 from node.ledger.windows import TERMINAL_ACTS, Stop, Window, Windows, decode_windows, encode_windows
 from node.replication.log import Entry
-
-T = TypeVar("T")
 
 BY: Final = "desk"
 STOPPED: Final = (Service.CREDIT, Service.E_MONEY)
@@ -342,7 +340,7 @@ class SimOperator(ExternalHost):
 
     # -- nodes -----------------------------------------------------------------------------------
 
-    async def _call_all_nodes(
+    async def _call_all_nodes[T](
         self, what: str, work: Callable[[NodeIncarnation], Awaitable[T]], within_s: float
     ) -> dict[str, T]:
         """Call every node and return the successful responses by node name."""
@@ -361,7 +359,7 @@ class SimOperator(ExternalHost):
             if response is not None
         }
 
-    async def _call_node(
+    async def _call_node[T](
         self, node: str, what: str, work: Callable[[NodeIncarnation], Awaitable[T]], within_s: float
     ) -> T:
         """Run `work` on `node` through a simulated RPC that times out after `within_s`."""

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from itertools import product
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -42,8 +42,6 @@ from loadtest.verification.simulator.network import LinkProfile
 from loadtest.verification.simulator.plan import CLUSTER, ETCD, DiskProfile, EtcdProfile, Setup
 from loadtest.verification.simulator.world import World
 from node.storage.faults import DiskFault
-
-T = TypeVar("T")
 
 _ELECTION_MS: Final = 700.0
 """How long etcd's members take to elect another leader."""
@@ -252,7 +250,7 @@ class SimulatedCluster(Cluster):
             raise ClusterError(f"{node} is not running")
         return self._run_in_process(loop, lambda: request(process))
 
-    def _run_in_process(self, loop: VirtualLoop, work: Callable[[], Awaitable[T]]) -> T:
+    def _run_in_process[T](self, loop: VirtualLoop, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work` on a process's loop and advance time until it returns."""
         tasks: list[asyncio.Task[T]] = []
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import pytest
@@ -38,8 +38,6 @@ from loadtest.verification.simulator.loop import SeededRandom, Timeline, Virtual
 from loadtest.verification.simulator.network import LinkProfile, Network
 from loadtest.verification.simulator.plan import EtcdProfile
 from tests.etcd_cluster import EtcdCluster
-
-T = TypeVar("T")
 
 DEADLINE_MS: Final = 600
 RELIABLE: Final = EtcdProfile(answer_lost=0.0, late=0.0)
@@ -91,14 +89,14 @@ class EtcdHarness:
         self.run_to_completion(host, host.etcd_client.list("k"))
         return host
 
-    def start_task(self, host: ClientHost, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start_task[T](self, host: ClientHost, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task in the host's process."""
         begun: list[asyncio.Task[T]] = []
         host.loop.enter(lambda: begun.append(host.loop.create_task(work)))
         self.tasks += begun  # a loop itself does not remember it
         return begun[0]
 
-    def run_to_completion(
+    def run_to_completion[T](
         self, host: ClientHost, work: Coroutine[Any, Any, T], within_ms: float = 10_000
     ) -> T:
         task = self.start_task(host, work)
