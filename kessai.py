@@ -5,8 +5,6 @@
 - `main` is the command line.
 """
 
-from __future__ import annotations
-
 import locale
 import os
 import sys

@@ -3,8 +3,6 @@
 Without the CLI, run `python -m coordinator.bootstrap REQUEST.json`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

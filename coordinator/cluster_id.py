@@ -4,8 +4,6 @@ Empty disks look the same before the first start and after a disaster. A new led
 lost one would charge retries again and repeat reference numbers.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

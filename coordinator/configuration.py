@@ -4,8 +4,6 @@ A write quorum is a majority of *both* sites' in-sync sets. A takeover quorum in
 quorum within one site.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Set
 
 import msgspec

@@ -4,8 +4,6 @@ Recording never blocks. Events wait in a bounded queue, and those that overflow 
 count. Keys are assigned on queuing, so retries are idempotent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

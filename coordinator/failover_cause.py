@@ -1,7 +1,5 @@
 """Why the active site was replaced: the fact `cause` of a site failover's event. No I/O."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from coordinator.records import NO_RESPONSE, Reach, View

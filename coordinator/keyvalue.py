@@ -3,8 +3,6 @@
 `coordinator.etcd` implements it over gRPC, and the simulator in virtual time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -4,8 +4,6 @@ Failover is paused while the key exists. A coordinator's failover transaction re
 so none can commit after `pause` has returned.
 """
 
-from __future__ import annotations
-
 from coordinator.event_log import WHY_MAX
 from coordinator.keyvalue import Delete, Get, KeyValueRequests, Put, Unchanged
 from coordinator.records import EventRecord, Keys, PauseRecord

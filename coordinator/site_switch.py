@@ -4,8 +4,6 @@ A guard on the configuration's revision makes concurrent attempts safe. The tran
 an event under a unique key, which proves that it committed if the response is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

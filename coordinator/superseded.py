@@ -5,8 +5,6 @@ lost members keep their addresses and data, and two of them form a healthy etcd 
 return. Only its revision shows that it is out of date.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 REVISION_JUMP: Final = 10**12

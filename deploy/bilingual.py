@@ -1,7 +1,5 @@
 """A text in English and Japanese, for pages, reports and notices."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The launcher needs this module before anything is installed, so it uses only the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Final

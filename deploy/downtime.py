@@ -1,7 +1,5 @@
 """The definition of downtime, shared by the console and by `loadtest.evidence.downtime`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from itertools import chain

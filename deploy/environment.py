@@ -5,8 +5,6 @@ traffic through `HTTPS_PROXY`. Such settings are meant for other systems, so chi
 allowlist. Programs that download (pip, apt, mmdebstrap) keep the whole environment.
 """
 
-from __future__ import annotations
-
 import os
 from fnmatch import fnmatchcase
 from typing import Final

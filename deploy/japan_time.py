@@ -1,7 +1,5 @@
 """Formats Unix milliseconds in Japan Standard Time."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from kessai_wire.values import JST

@@ -8,8 +8,6 @@ people work in, such as alert rules or a spreadsheet, it calls `record`. The che
 beside the file and not in the state directory, because a CI job may keep only its workspace.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

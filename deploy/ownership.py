@@ -3,8 +3,6 @@
 The launcher also runs it after a failed installation, so it uses only the standard library.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

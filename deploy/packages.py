@@ -4,8 +4,6 @@ The launcher runs `python -m deploy.packages` before anything is installed, so t
 uses only the standard library. A command that needs an extra of pyproject.toml calls `add_extra`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import importlib
 import os

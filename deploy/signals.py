@@ -1,7 +1,5 @@
 """Handles SIGTERM and a closed terminal like Ctrl-C."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -9,8 +9,6 @@ evidence/ load/ reports/ terminals/ tools/
 Every command closes it to other users (`ownership.protect_state`), so its files need no modes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Mapping

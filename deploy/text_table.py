@@ -1,7 +1,5 @@
 """Aligns the columns of a plain-text table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from rich.cells import cell_len

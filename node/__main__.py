@@ -4,8 +4,6 @@ If its disk is full, it stays up as a halted node, and restarts itself once ther
 If its data is damaged, it stays up as a halted node until it is stopped or rebuilds itself.
 """
 
-from __future__ import annotations
-
 import os
 
 # uvloop starts a worker with fork(). gRPC would first wait for its threads, of which one may be

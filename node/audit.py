@@ -1,7 +1,5 @@
 """Async wrappers that run the store's audits and exports off the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import contextmanager

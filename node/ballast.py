@@ -1,7 +1,5 @@
 """The ballast file: disk space in reserve, which an operator releases by deleting the file."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import suppress

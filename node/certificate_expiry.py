@@ -1,7 +1,5 @@
 """Tracks the expiry of a node's certificate, its CAs and its clients, for status and metrics."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime

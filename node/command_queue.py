@@ -1,7 +1,5 @@
 """The queue in front of either engine: merges retries, bounds the backlog and forms batches."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter, deque

@@ -5,8 +5,6 @@ The host's fault agent, which runs as root and checks that drills are allowed, w
 passes the prefix in an environment variable. Only this process is affected.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -4,8 +4,6 @@ The server validates a request, submits a `Command` and waits; it knows nothing 
 files. Operator calls return the messages documented in proto/control.proto.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection, Iterable
 from typing import Final, Protocol, runtime_checkable

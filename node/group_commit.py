@@ -1,7 +1,5 @@
 """Adaptive group commit: decides when the next batch starts. No I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """Watches what is installed around a node: its build, settings file, disk space and ballast."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The settings that adapt a link to an acquirer's host (docs/acquirer-protocol.md). No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Annotated, Final, Literal

@@ -1,7 +1,5 @@
 """Measures how late an event loop runs, which shows that its process is busy, starved or paused."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import time

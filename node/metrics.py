@@ -5,8 +5,6 @@ hot path therefore updates plain lists and dicts, which a scrape converts on the
 All other values come from the node's status at scrape time.
 """
 
-from __future__ import annotations
-
 import shutil
 from bisect import bisect_left
 from collections import Counter

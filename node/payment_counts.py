@@ -1,7 +1,5 @@
 """Logs how payments fared in each interval, from which an incident's timeline shows its impact."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Sequence

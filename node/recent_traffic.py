@@ -1,7 +1,5 @@
 """Reports how a node's payments have fared in the last seconds, at no cost per request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What every node process does, whatever its engine: signals, TLS, servers, liveness, shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

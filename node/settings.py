@@ -1,7 +1,5 @@
 """A node's settings file: name, data directory, addresses, peers, timeouts and limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal

@@ -4,8 +4,6 @@ Clocks are read per batch. A request adds one lookup and one histogram update, a
 metadata reuses the text of its batch. Event loop only.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What either engine reports its work to: the metrics, the stage times and the log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Checks and submits an operator's correction of the ledger's time, for both engines (C3)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 from kessai_wire.control_pb2 import CorrectTimeReply

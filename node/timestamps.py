@@ -13,8 +13,6 @@ Each node keeps a reference time, which it advances with its monotonic clock.
   the time of a leader that had not yet applied as much.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from statistics import median_low

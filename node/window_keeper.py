@@ -1,7 +1,5 @@
 """Replaces the service windows, and marks their starts and ends in the log, for both engines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

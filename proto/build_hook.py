@@ -10,8 +10,6 @@ builds a wheel would decide which versions an application must use. This hook re
 - Service modules are the gRPC plugin's, with its version check set to `OLDEST_GRPCIO`.
 """
 
-from __future__ import annotations
-
 import re
 import tempfile
 from importlib import resources

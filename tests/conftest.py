@@ -3,8 +3,6 @@
 Hypothesis deadlines are disabled, because the machine may be busy.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import os

@@ -1,7 +1,5 @@
 """A real three-member etcd for tests, whose members can be killed, paused and brought back."""
 
-from __future__ import annotations
-
 import json
 import signal
 import urllib.request

@@ -3,8 +3,6 @@
 Each test reports all of its violations at once, as `file:line: problem`.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

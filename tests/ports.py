@@ -4,8 +4,6 @@ They are below those that the kernel gives to outgoing connections, which would 
 between its choice and its use.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """A throwaway PostgreSQL server on loopback, with optional streaming standbys."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

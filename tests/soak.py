@@ -5,8 +5,6 @@ with random seeds until the time limit, and stops at the first failure. `--ci`, 
 `--all` run a fixed list to its end. Each failure is printed with the command that reproduces it.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The pytest plugin of a release's run: it lists the tests, or runs and records those now due."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from pathlib import Path

@@ -3,8 +3,6 @@
 The file has one JSON object per line, and is only appended to.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

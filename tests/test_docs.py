@@ -1,7 +1,5 @@
 """Checks the links, indexes, commands and cited names of every Markdown file."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

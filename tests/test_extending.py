@@ -1,7 +1,5 @@
 """Runs the examples of docs/extending.md, current and as released, in a copy of the project."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

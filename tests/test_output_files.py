@@ -1,7 +1,5 @@
 """No command replaces a file of the user's, and each replaces its own unedited output."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """How Kessai is packaged: its locked requirements, and where it writes."""
 
-from __future__ import annotations
-
 import errno
 import re
 import sys

@@ -1,7 +1,5 @@
 """Polling for asynchronous conditions, with a limit that suits a busy machine."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """A process's attempts to acquire the leader key, driven by `state_machine`. No I/O."""
 
-from __future__ import annotations
-
 import msgspec
 
 from coordinator.election.messages import Campaign, CampaignLost

@@ -8,8 +8,6 @@ One write is enough if it is the leader's, because a waiting node already acknow
 entries. Holding the leader key is not enough: a node that has missed a takeover can win it alone.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from coordinator.configuration import majority

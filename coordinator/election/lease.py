@@ -4,8 +4,6 @@ Only etcd decides that a lease has expired. During an outage renewals are retrie
 because a new etcd leader resets every lease's TTL, which preserves the leader key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

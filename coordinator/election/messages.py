@@ -1,7 +1,5 @@
 """Requests and events between a replica and its election, carried by `session`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from coordinator.configuration import Configuration

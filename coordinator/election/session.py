@@ -1,7 +1,5 @@
 """One node's session with etcd: its lease, its watch, its part in elections, its own record."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

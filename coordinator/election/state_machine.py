@@ -4,8 +4,6 @@
 and `Election` drives both with etcd's responses and watch events.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from coordinator.configuration import Configuration, ReplicaId

@@ -3,8 +3,6 @@
 Every transaction reads the leader key and the configuration, whether or not its guards hold.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from coordinator.configuration import Configuration, ConfigurationError

@@ -4,8 +4,6 @@ After a lost stream it resumes at the last delivered event's `mod_revision` + 1,
 revision, which may be ahead of what was delivered. Where the history is compacted it lists again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

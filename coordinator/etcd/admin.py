@@ -3,8 +3,6 @@
 It uses gRPC because etcd's HTTP gateway rejects client certificates once authentication is on.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, closing

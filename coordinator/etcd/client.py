@@ -10,8 +10,6 @@ Errors distinguish a request that was never executed (`Unavailable`) from one th
 A member of an etcd that has been replaced (`superseded`) counts as unhealthy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence

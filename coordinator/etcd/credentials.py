@@ -1,7 +1,5 @@
 """Loads the certificates and the password for an external etcd."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from contextlib import suppress

@@ -3,8 +3,6 @@
 No request can do that: a read touches no disk, and a write does not wait for a slow follower.
 """
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import random

@@ -5,8 +5,6 @@ unknown outcome. The default is unknown: such a write must be read back, and nev
 guard.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Settings for an etcd that Kessai does not operate (docs/etcd.md)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

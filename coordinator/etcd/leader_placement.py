@@ -13,8 +13,6 @@ member and the term, and only the leader accepts `MoveLeader`. With authenticati
 reserve that call too, so the operator's commands make the move (deploy/operations/etcd_leader.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The gRPC connection to one etcd member, and the watch and lease streams that run on it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The minimum supported etcd version."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

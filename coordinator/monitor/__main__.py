@@ -3,8 +3,6 @@
 SIGTERM or SIGINT stops it. It has no durable state and may be killed at any time.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

@@ -11,8 +11,6 @@ report how long they have missed the leader's heartbeats, not counting their own
 the start of the outage, and distinguishes a hung site from a busy one, whose heartbeats continue.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Final

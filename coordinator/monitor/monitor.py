@@ -9,8 +9,6 @@ and rounds become more frequent. If only the leader's process has died, that wai
 no vote can be due so soon, and the election needs etcd and the nodes meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping

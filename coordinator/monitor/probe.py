@@ -1,7 +1,5 @@
 """Probes whether a node can process payments, with the same inquiry that a terminal sends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A coordinator's settings file: its location, the nodes to probe and the failover policy."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from pathlib import Path
 from typing import ClassVar

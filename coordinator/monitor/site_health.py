@@ -1,7 +1,5 @@
 """Tracks a coordinator's own probe results and the other coordinators' reports. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Final

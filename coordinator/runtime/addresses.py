@@ -1,7 +1,5 @@
 """The one parser of `host:port` addresses. An IPv6 host is written in brackets: `[::1]:7101`."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Final

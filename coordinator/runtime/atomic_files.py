@@ -1,7 +1,5 @@
 """Replaces files so that a reader, or a crash, finds either the old content or the new."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -5,8 +5,6 @@ steps, nobody collects them, and `close` waits for that call forever. Each call 
 with the interrupts held, and only the wait for its result can be interrupted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Wall, monotonic and pause-aware clocks."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -11,8 +11,6 @@ A load test's verdict also uses it, because that holds thousands of rows at a ti
 Elsewhere, tuning saves too little: 0.1 to 0.2 s at a process's start, and 2% of a simulation.
 """
 
-from __future__ import annotations
-
 import gc
 from contextlib import ExitStack
 

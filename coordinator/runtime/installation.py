@@ -3,8 +3,6 @@
 This module is in the lowest layer of the servers, because every layer has such messages.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

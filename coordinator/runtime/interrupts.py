@@ -1,7 +1,5 @@
 """Keeps a signal from stopping a step halfway, and from being lost."""
 
-from __future__ import annotations
-
 import _thread
 import signal
 import sys

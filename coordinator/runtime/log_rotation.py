@@ -1,7 +1,5 @@
 """Size-based rotation of the log files of nodes, coordinators and etcd."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

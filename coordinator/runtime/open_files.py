@@ -1,7 +1,5 @@
 """The limit of open files, of which each connection takes one."""
 
-from __future__ import annotations
-
 import resource
 
 

@@ -1,7 +1,5 @@
 """Reads and validates the JSON settings file of a node or coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Structured logging to stderr, one JSON object per line."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

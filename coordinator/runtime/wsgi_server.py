@@ -1,7 +1,5 @@
 """The HTTP server behind every metrics port."""
 
-from __future__ import annotations
-
 import socket
 from socketserver import TCPServer, ThreadingMixIn
 from threading import Thread

@@ -1,7 +1,5 @@
 """Logs each replacement of a process's certificate or CAs, which needs no restart."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

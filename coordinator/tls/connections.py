@@ -5,8 +5,6 @@ the CA bundles `cluster-ca.pem` and `shops-ca.pem`. Replaced files take effect a
 handshake. See docs/operations/certificates.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The identity in a certificate: its URI SAN `spiffe://CLUSTER/ROLE/NAME`, serial and validity."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta

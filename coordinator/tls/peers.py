@@ -1,7 +1,5 @@
 """The peer certificates that a process has verified, so that it checks each signature once."""
 
-from __future__ import annotations
-
 import resource
 
 from cryptography import x509

@@ -7,8 +7,6 @@ Both map a key to an ISO 8601 time:
     ROLE/NAME#last-valid  on disk only: the time that applied before etcd held an unreadable one
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime

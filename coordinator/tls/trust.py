@@ -1,7 +1,5 @@
 """The two CA bundles of a certificate directory, and which certificates each one vouches for."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Runs a test acquirer: `python -m deploy.acquirer --settings FILE`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

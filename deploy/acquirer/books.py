@@ -1,7 +1,5 @@
 """The test acquirer's decisions and its record of them. No I/O, and no code from the ledger."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

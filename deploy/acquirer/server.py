@@ -1,7 +1,5 @@
 """The test acquirer's server: books each request on receipt, and responds once that is durable."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import ssl

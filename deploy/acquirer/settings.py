@@ -1,7 +1,5 @@
 """The test acquirer's settings file, and the changes to its behaviour while it runs."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@ Each line of the books is an entry's CRC-32 in hex, a space, and the entry as JS
 without its line feed is still being written, or was torn by a crash before any response.
 """
 
-from __future__ import annotations
-
 import codecs
 import csv
 import fcntl

@@ -1,7 +1,5 @@
 """The ledger archive in a backup target: its format, and how it is extended (docs/retention.md)."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Mapping, Sequence

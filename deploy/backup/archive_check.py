@@ -1,7 +1,5 @@
 """Proves that an archive has all that its ledger has deleted, before more is deleted (A7)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final

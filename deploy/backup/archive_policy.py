@@ -1,7 +1,5 @@
 """Who may set the ledger's retention policy, and the preview for an operator who does (A6)."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from itertools import islice

@@ -1,7 +1,5 @@
 """Finds, exports and verifies archived records. What cannot be read is always an error."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path

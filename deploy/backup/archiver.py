@@ -7,8 +7,6 @@ and has the ledger delete the stored records in log entries of about `ORDER_ROWS
 A first pass takes up to eight dates at a time, or one if they are large.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """Puts a restored ledger on every node of a cluster, and starts it."""
 
-from __future__ import annotations
-
 import itertools
 import tempfile
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """age keys, and the compression and encryption of one backup object."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """The object names and JSON records of the backup format (docs/backup.md). No I/O."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Lists the payments that a restore leaves out, in the format of a forced failover's list."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain

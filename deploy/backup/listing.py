@@ -1,7 +1,5 @@
 """What a backup can restore, according to its unencrypted records."""
 
-from __future__ import annotations
-
 import msgspec
 
 from deploy.backup import ObjectDamaged

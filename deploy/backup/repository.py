@@ -1,7 +1,5 @@
 """Reads and writes the objects of `layout` in a target."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence

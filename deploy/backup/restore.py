@@ -1,7 +1,5 @@
 """Rebuilds the ledger and the revocation list from a backup."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress

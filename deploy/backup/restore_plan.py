@@ -1,7 +1,5 @@
 """A restore in two steps: `plan_restore` checks and rebuilds, and `RestorePlan.apply` installs."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a restore may do: whether it may reach acquirers, and which reference numbers it reuses."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from deploy.backup import BackupError

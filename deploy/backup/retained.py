@@ -1,7 +1,5 @@
 """The state outside the ledger that a restore carries over from the cluster that it replaces."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -6,8 +6,6 @@ deletes the rest. If there is no such snapshot, no complete snapshot or log is d
 verified snapshot always remains.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

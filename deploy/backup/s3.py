@@ -1,7 +1,5 @@
 """A backup target in an S3-compatible bucket. docs/backup.md lists the requests that it sends."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence

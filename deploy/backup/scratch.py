@@ -1,7 +1,5 @@
 """Temporary SQLite databases for rows that may not fit into memory."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """The backup service: schedules log uploads, snapshots and retention."""
 
-from __future__ import annotations
-
 import math
 import secrets
 import threading

@@ -4,8 +4,6 @@ All state is in the target and is read again for each upload. A restarted or sec
 continues where the last upload ended, without a lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

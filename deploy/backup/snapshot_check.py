@@ -1,7 +1,5 @@
 """Verifies a node's snapshot on the backup host, with the checks that a restore applies."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

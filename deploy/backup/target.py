@@ -1,7 +1,5 @@
 """Where backup objects are stored: a directory or an S3 bucket."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Runs work that cannot be interrupted safely in a thread, so that its caller stays responsive."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

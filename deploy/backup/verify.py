@@ -1,7 +1,5 @@
 """Proves that a backup can be restored: reads every object, then restores and audits the ledger."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path

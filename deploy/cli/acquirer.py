@@ -1,7 +1,5 @@
 """`kessai acquirer`: the commands for acquirers and test acquirers."""
 
-from __future__ import annotations
-
 from datetime import date
 from pathlib import Path
 from typing import Final

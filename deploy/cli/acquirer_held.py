@@ -1,7 +1,5 @@
 """`kessai acquirer held`, `resend` and `dismiss`: the messages that acquirers have rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

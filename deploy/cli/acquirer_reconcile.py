@@ -1,7 +1,5 @@
 """`kessai acquirer reconcile`: compares an acquirer's daily file with the ledger."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Shared by commands that change a cluster: confirmation, dry runs and the audit trail."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import socket

@@ -1,7 +1,5 @@
 """`kessai backup`: keys, the backup service, listing and verification."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """`kessai backup archive`: sets the retention policy, and reads the archived records."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Options and error handling shared by the `kessai backup` commands."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

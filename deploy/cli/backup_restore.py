@@ -1,7 +1,5 @@
 """`kessai backup restore`."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from contextlib import suppress

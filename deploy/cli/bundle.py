@@ -1,7 +1,5 @@
 """`kessai bundle` and `kessai upgrade plan`: installing and upgrading a cluster on hosts."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sysconfig

@@ -1,7 +1,5 @@
 """`kessai certificates`: create, issue, check, renew and revoke TLS certificates."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

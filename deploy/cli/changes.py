@@ -1,7 +1,5 @@
 """Gives a command that changes a cluster its patience, and says what an early end has left."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, Final

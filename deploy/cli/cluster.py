@@ -1,7 +1,5 @@
 """`kessai init`, `kessai up` and `kessai down`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from pathlib import Path

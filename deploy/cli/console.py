@@ -1,7 +1,5 @@
 """`kessai console`: serves live web pages for the running cluster."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """`kessai cutover`: migrates a running cluster to a new system, with rollback."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 from functools import partial

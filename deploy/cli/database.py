@@ -1,7 +1,5 @@
 """`kessai database`: moves a ledger between the embedded engine and PostgreSQL."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path

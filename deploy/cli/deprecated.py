@@ -1,7 +1,5 @@
 """Hidden click options that keep the command lines of earlier releases working."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

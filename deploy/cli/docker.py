@@ -1,7 +1,5 @@
 """Containers: the engine, the image, and the compose file of a cluster."""
 
-from __future__ import annotations
-
 import sys
 from itertools import pairwise
 

@@ -3,8 +3,6 @@
 The table in docs/environment.md is generated from `DOWNLOADS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The commands that exist only for the embedded engine, and what to use with PostgreSQL."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

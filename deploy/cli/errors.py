@@ -1,7 +1,5 @@
 """Errors with an exit status other than click's 1 (docs/cli.md has the table)."""
 
-from __future__ import annotations
-
 from typing import IO, Any
 
 import click

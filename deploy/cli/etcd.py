@@ -1,7 +1,5 @@
 """`kessai etcdctl` and `kessai etcdutl`: etcd's own tools, fetched if they are not installed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks that an optional dependency group of pyproject.toml is installed."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from typing import Final
 

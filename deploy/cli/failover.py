@@ -1,7 +1,5 @@
 """`kessai pause` and `kessai resume`: automatic site failover."""
 
-from __future__ import annotations
-
 import click
 
 from coordinator import pause as failover

@@ -1,7 +1,5 @@
 """`kessai handover`."""
 
-from __future__ import annotations
-
 import click
 
 from deploy.cli.actions import record_action

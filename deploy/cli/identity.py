@@ -1,7 +1,5 @@
 """Shared by the commands that read or write the records of a cluster's id and lines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass

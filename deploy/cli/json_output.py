@@ -1,7 +1,5 @@
 """The `--json` option. With it, standard output holds only JSON and the rest goes to stderr."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

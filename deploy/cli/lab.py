@@ -1,7 +1,5 @@
 """`kessai lab clean`: removes what drills and benchmarks left in the state folder."""
 
-from __future__ import annotations
-
 import shutil
 
 import click

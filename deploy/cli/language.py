@@ -1,7 +1,5 @@
 """Chooses the language of terminal output: `--lang`, `KESSAI_LANG`, then the locale."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`kessai site switch --last-site`, and `kessai site cancel-takeover`, `rejoin` and `resume`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

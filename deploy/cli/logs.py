@@ -1,7 +1,5 @@
 """`kessai logs` and `kessai events`."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

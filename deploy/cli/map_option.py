@@ -1,7 +1,5 @@
 """The `--map` option of every command that reads a table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """`kessai merchants`: the merchant registry."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections import Counter

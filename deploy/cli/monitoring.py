@@ -1,7 +1,5 @@
 """`kessai exporter` and `kessai monitoring`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

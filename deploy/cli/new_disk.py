@@ -1,7 +1,5 @@
 """`kessai new-disk`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

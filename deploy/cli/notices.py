@@ -1,7 +1,5 @@
 """`kessai notices` and `kessai status-page`: telling merchants about service windows."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Shared by cluster commands: the `--topology` option and error handling."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket

@@ -1,7 +1,5 @@
 """Click parameter types over `deploy.inputs.values`. Invalid input is a usage error (exit 2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, cast
 

@@ -1,7 +1,5 @@
 """`kessai patronictl`: Patroni's own tool, for the database that `kessai up` runs."""
 
-from __future__ import annotations
-
 import os
 
 import click

@@ -4,8 +4,6 @@ Each terminal has a journal in `.kessai/terminals`. A request is validated befor
 so a card number typed by mistake is never stored or sent. The client library decides each outcome.
 """
 
-from __future__ import annotations
-
 import datetime
 import sys
 from collections.abc import Iterator

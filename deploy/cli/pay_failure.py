@@ -1,7 +1,5 @@
 """Finds out why a payment command's request was refused or got no result."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Prints the results of `kessai pay`, `reverse` and `inquire`, as slips or JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Connects the payment commands to the client library's `Session`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

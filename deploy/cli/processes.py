@@ -1,7 +1,5 @@
 """`kessai stop` and `kessai restart`: processes and sites of a running cluster."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """`kessai reconfigure`: changes the membership or `copies_min` of a running cluster."""
 
-from __future__ import annotations
-
 import click
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The root click group: lazy subcommands, help in sections, and errors as JSON."""
 
-from __future__ import annotations
-
 import json
 from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`kessai sales`: the merchants' sales site."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 from functools import partial

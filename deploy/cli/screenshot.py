@@ -1,7 +1,5 @@
 """Takes the screenshots in docs/ with headless Chromium."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """Checks the commands of a topology's `[[hosts.services]]`, without running them."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Formats a cluster's status as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Keeps a failure to print from changing a command's exit status, unless printing is its job."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

@@ -1,7 +1,5 @@
 """The rich console that all commands print to."""
 
-from __future__ import annotations
-
 from rich.console import Console
 
 

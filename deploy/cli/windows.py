@@ -1,7 +1,5 @@
 """`kessai window`: service windows, during which some services are stopped."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path

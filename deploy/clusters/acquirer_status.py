@@ -1,7 +1,5 @@
 """Combines the nodes' views of their acquirer links into one row per acquirer."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final

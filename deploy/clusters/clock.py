@@ -1,7 +1,5 @@
 """The time of a run, and its waits."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The status of the database behind the PostgreSQL engine, and a client for Patroni's REST API."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 from collections.abc import Iterable, Mapping

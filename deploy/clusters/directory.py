@@ -1,7 +1,5 @@
 """Builds a client's node directory from a topology."""
 
-from __future__ import annotations
-
 from coordinator.runtime.settings import path_addresses
 from coordinator.tls.connections import Role
 from deploy.topology import Topology

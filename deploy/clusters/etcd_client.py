@@ -1,7 +1,5 @@
 """Opens clients for a topology's etcd."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

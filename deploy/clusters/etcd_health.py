@@ -1,7 +1,5 @@
 """Queries the health, alarms and leadership of etcd members."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

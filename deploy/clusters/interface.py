@@ -5,8 +5,6 @@ everything in a failure domain, and "terminals" the client host. A backend lists
 features in `abilities` and raises `NotAble` for the others.
 """
 
-from __future__ import annotations
-
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Sequence

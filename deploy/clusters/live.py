@@ -1,7 +1,5 @@
 """The part of `Cluster` that is the same for every backend with real processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from deploy.clusters import ClusterError, cluster_status, etcd_health

@@ -1,7 +1,5 @@
 """The status that a node reports about itself and its cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from deploy.clusters.link_status import AcquirerStatus, LinkStatus

@@ -8,8 +8,6 @@ A command calls `begin_change` before it first changes anything, and `confirm_ch
 change is certain. A write to etcd calls the former by itself (`patient_etcd`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

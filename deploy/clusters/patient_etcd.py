@@ -8,8 +8,6 @@ that requires a key's absence holds again once the key has been deleted.
 One key serves all commands, so that nothing needs pruning. It is never deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

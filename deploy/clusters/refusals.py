@@ -1,7 +1,5 @@
 """Tells a cluster that is down from one that does not accept the caller's certificates."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Drills, `kessai stop` and `kessai restart` share these targets, which `kessai dr
 A process's name wins over a role, and a role wins over a site's name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Runs a local program to its end, and turns its failure into an error."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path

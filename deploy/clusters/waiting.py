@@ -1,7 +1,5 @@
 """Waits for a process to reach a state, and fails early if the process exits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from deploy.clusters import ClusterError

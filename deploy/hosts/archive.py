@@ -1,7 +1,5 @@
 """Generates a host's archive: the settings and keys of its own processes, and no others."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import json

@@ -9,8 +9,6 @@ topology.toml               for the health checks of upgrade.yml and patch.yml
 monitoring/                 for Prometheus, Alertmanager and Grafana
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Gives a node's host its own copy of the files that the database's DSN names."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from pathlib import Path
 from typing import Final

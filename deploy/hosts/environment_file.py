@@ -3,8 +3,6 @@
 systemd skips an assignment that it does not accept, such as one with `export`, and logs its value.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

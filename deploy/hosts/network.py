@@ -4,8 +4,6 @@ Rules match a host's addresses and a server's ports. They cannot tell two client
 so cutting a node off from etcd also cuts off a coordinator beside it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 

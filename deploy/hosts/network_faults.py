@@ -1,7 +1,5 @@
 """Installs network faults on hosts, and remembers which rules each host has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Builds the Debian package: Kessai, its libraries, a private etcd and the systemd units."""
 
-from __future__ import annotations
-
 import compileall
 import fcntl
 import hashlib

@@ -1,7 +1,5 @@
 """Reads a host's clock and IP addresses over SSH, without privileges."""
 
-from __future__ import annotations
-
 import math
 import socket
 import time

@@ -1,7 +1,5 @@
 """Runs commands on hosts with the OpenSSH client, over one shared connection per host."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

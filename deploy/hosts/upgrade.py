@@ -1,7 +1,5 @@
 """The checks and the order of a rolling package upgrade or rollback (upgrade.yml)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.clusters import ClusterError

@@ -1,7 +1,5 @@
 """Writes an incident as a tar archive, with its HTML timeline inside and beside it."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from collections import defaultdict

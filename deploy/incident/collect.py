@@ -1,7 +1,5 @@
 """Runs an incident's sources in parallel under one deadline, and redacts what they return."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

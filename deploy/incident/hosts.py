@@ -1,7 +1,5 @@
 """Reads one host over a single SSH session, within the collection's time and size limits."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

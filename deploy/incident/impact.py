@@ -1,7 +1,5 @@
 """Adds up the payment counts in the nodes' logs, in total and per interval."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable

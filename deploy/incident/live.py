@@ -1,7 +1,5 @@
 """Reads the status, events and metrics of a cluster from its running processes."""
 
-from __future__ import annotations
-
 import http.client
 from collections.abc import Callable
 from contextlib import closing

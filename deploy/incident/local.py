@@ -1,7 +1,5 @@
 """Reads the logs, settings and certificates of a local cluster from its state directory."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

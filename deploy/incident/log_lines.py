@@ -1,7 +1,5 @@
 """Turns the log lines of nodes, coordinators, etcd, Patroni and systemd into timeline entries."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

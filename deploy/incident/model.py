@@ -1,7 +1,5 @@
 """What an incident's sources return, and what its archive and page are made from."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Renders an incident's timeline as one self-contained HTML page."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from pathlib import Path

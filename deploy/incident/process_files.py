@@ -1,7 +1,5 @@
 """Adds a process's settings and certificates to a collection, and their changes to the timeline."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import PurePosixPath
 

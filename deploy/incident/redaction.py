@@ -1,7 +1,5 @@
 """Removes keys, passwords, card tokens and card numbers from text and JSON documents."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final

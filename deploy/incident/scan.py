@@ -1,7 +1,5 @@
 """Searches an incident archive, or one of its files, for secrets."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

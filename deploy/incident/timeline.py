@@ -1,7 +1,5 @@
 """Merges an incident's entries, and finds its key moments and its recoveries from outages."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

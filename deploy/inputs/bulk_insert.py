@@ -1,7 +1,5 @@
 """Loads the rows of a large input into a temporary SQLite table."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Sequence
 from typing import Any, Final

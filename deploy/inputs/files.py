@@ -1,7 +1,5 @@
 """The one reader of users' files. It handles encodings and size limits, and names the file."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

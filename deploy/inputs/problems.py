@@ -1,7 +1,5 @@
 """Gathers the errors of one input, so that the user can correct them all at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final

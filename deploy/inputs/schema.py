@@ -5,8 +5,6 @@ The struct's annotations select the parser. A number whose key ends in `_s` or `
 `Meta(extra={"parse": function})` gives a string its own parser. msgspec does the final validation.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping

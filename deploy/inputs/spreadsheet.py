@@ -1,7 +1,5 @@
 """Protects the identifiers in a CSV file from the spreadsheet that opens it."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -5,8 +5,6 @@ a valid document keeps its meaning. Line numbers do not change. `tomli` does the
 because `tomllib` reads TOML 1.1 only from Python 3.15, and a file must be valid on every host.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from bisect import bisect_left

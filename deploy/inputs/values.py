@@ -4,8 +4,6 @@ Every parser ignores surrounding white space, accepts full-width characters, and
 with a valid example. Ambiguous input, such as `1,5` or `01/02/2024`, is refused.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import unicodedata

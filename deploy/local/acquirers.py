@@ -1,7 +1,5 @@
 """The settings and certificates of a local cluster's test acquirers (docs/acquirers.md)."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ A container's main process is tracked and signalled by its host pid, and the con
 when it exits. State is bind-mounted at the same paths as on the host.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Compares a topology with the one that a local cluster was last started with."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

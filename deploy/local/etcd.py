@@ -9,8 +9,6 @@ the newest 3.5 of this and every later apt suite, with apt's signature checks. `
 network only if there is no copy, so that no mirror can delay a cluster's start. `update` searches.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Remembers which etcd binary a cluster runs, so that no later command goes back silently."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

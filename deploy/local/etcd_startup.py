@@ -1,7 +1,5 @@
 """Starts a cluster's etcd members in the right order and waits for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 

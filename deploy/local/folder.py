@@ -12,8 +12,6 @@ harm/           injected disk and clock faults
 lock            held by, and names, the process that starts, stops or owns the cluster
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -5,8 +5,6 @@ operator's consent to reach a real acquirer: a restored copy, whose original may
 one that has queued test payments under the acquirer's name. The cluster's directory records both.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

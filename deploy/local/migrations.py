@@ -1,7 +1,5 @@
 """Migrates a stopped cluster's folder and etcd data so that this release can start it."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

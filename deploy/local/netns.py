@@ -1,7 +1,5 @@
 """Runs a cluster on a virtual network, with one network namespace per host."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Self

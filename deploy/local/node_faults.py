@@ -1,7 +1,5 @@
 """Injects disk and clock faults into local nodes, through their files."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Observes real processes, to confirm that an injected fault took effect."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Final

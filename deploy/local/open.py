@@ -1,7 +1,5 @@
 """Selects a cluster backend by the abilities required, and opens a temporary cluster on it."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

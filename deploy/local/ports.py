@@ -1,7 +1,5 @@
 """Checks that listen addresses are free, and identifies the process that holds a port."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import re

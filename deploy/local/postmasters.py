@@ -4,8 +4,6 @@ Patroni detaches the postmaster, and every backend has its own session, so neith
 ours nor a process group covers them.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterable
 from contextlib import suppress

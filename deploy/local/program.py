@@ -7,8 +7,6 @@ cluster's owner holds open, then kills every process recorded in FOLDER. It is a
 because an owner that receives SIGKILL cannot clean up.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 The run locks its folder while it lives, and removes the link before it cleans up.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterator

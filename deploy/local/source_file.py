@@ -1,7 +1,5 @@
 """Remembers the file that a local cluster's topology came from, to notice later edits of it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 from zlib import crc32

@@ -3,8 +3,6 @@
 A cluster whose processes have all crashed is still up, so commands still default to it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -6,8 +6,6 @@ afterwards. Signals are forwarded, so the command can shut down gracefully.
 Two supervisors are nested, so that if either receives SIGKILL, the other cleans up.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Parsers for the values in a merchant file. Each raises `InputError`."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Callable, Mapping

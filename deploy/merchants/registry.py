@@ -1,7 +1,5 @@
 """Reads a cluster's merchant registry, compares two registries and uploads the difference."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections import defaultdict

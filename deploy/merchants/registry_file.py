@@ -1,7 +1,5 @@
 """Reads a merchant file in CSV, .xlsx or TOML, and writes one in CSV."""
 
-from __future__ import annotations
-
 import csv
 import re
 import unicodedata

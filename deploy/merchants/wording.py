@@ -1,7 +1,5 @@
 """What notices and the status page tell merchants about a window, in English and Japanese."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from typing import Final

@@ -1,7 +1,5 @@
 """Writes a topology's Prometheus configuration, with the rules, examples and dashboard."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Publishes the alarms of `kessai status` as Prometheus metrics."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Aims suggested commands at one cluster, because a terminal may default to another."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

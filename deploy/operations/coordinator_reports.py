@@ -1,7 +1,5 @@
 """Selects the coordinators' reports that are recent enough to rely on. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from coordinator.records import Reach, ReportRecord

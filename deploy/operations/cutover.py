@@ -5,8 +5,6 @@ a service window. The old servers are replaced last; until then a rollback is po
 in etcd, so an interrupted step can be resumed and two operators cannot run steps at once.
 """
 
-from __future__ import annotations
-
 import math
 from enum import StrEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """Runs the steps of a cutover, or its rollback, against a cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

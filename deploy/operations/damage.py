@@ -1,7 +1,5 @@
 """Reports nodes that started, but halted because their data is damaged or their disk is full."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Creates or migrates the schema of a topology's PostgreSQL database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec

@@ -4,8 +4,6 @@ etcd takes the user name from the common name (CN) of the client certificate. Th
 `CertificateError` and `EtcdRequestError`, and leave an external etcd alone.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Places etcd's leader with the operator's certificate, where the coordinators may not."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Judges the replacement of one etcd version by another, on the same data (docs/etcd.md)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from coordinator.runtime.installation import doc_path

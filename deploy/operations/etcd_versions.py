@@ -1,7 +1,5 @@
 """Parses and prints etcd's version numbers."""
 
-from __future__ import annotations
-
 import re
 
 Version = tuple[int, ...]

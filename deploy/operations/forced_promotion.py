@@ -4,8 +4,6 @@
 operator's confirmations and the loss report.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

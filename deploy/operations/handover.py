@@ -1,7 +1,5 @@
 """Transfers leadership to another node of the active site."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.clusters import ClusterError, ClusterNotReady, patience

@@ -1,7 +1,5 @@
 """Initialises a cluster once, and refuses to put an empty ledger in place of a lost one."""
 
-from __future__ import annotations
-
 import secrets
 from typing import NamedTuple, Protocol
 

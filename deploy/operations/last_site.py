@@ -5,8 +5,6 @@ command therefore refuses while anything there answers, and has the operator con
 `coordinator.superseded` keeps it from serving again once it can reach this site.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

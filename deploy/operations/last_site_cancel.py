@@ -8,8 +8,6 @@ copy. If none has once the copy is stopped, nothing was committed under it, and 
 The earlier etcd then still describes the only ledger.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Shrinks etcd to one member of the last site, and grows it back (rule X7)."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Collection, Sequence

@@ -5,8 +5,6 @@ not know whether it was in sync, so it keeps its newest log and treats everythin
 And the other site cannot list that loss until it returns, so etcd keeps where the list must begin.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ after it has given up. A command therefore asks again until the goal is reached 
 and never concludes from an aborted attempt that nothing has changed.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Streams a running cluster's ledger, and fails unless the copy is current and complete."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping

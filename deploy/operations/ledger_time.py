@@ -1,7 +1,5 @@
 """Compares the ledger's time with the wall clocks, and says what a correction would do. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

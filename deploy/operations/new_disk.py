@@ -1,7 +1,5 @@
 """Decides whether a node's disk may be discarded, and restarts it empty or repaired."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from coordinator.runtime.installation import doc_path

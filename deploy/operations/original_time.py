@@ -4,8 +4,6 @@ Up to log format 6, a ledger does not store a payment's time, and field 90 has z
 From format 7 on, the same topology sends the time, which a host may reject.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What an account of outages consists of. `outages` derives it, and `outage_text` tells it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

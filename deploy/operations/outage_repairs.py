@@ -1,7 +1,5 @@
 """Finds who undid the causes of outages, so that no process seems to have recovered by itself."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

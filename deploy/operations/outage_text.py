@@ -1,7 +1,5 @@
 """Tells an account of outages in plain sentences, in English and Japanese."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 

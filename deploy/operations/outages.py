@@ -6,8 +6,6 @@ Every leader records `serving` when it takes over. The events between two of tho
 earlier leader's term, and explain how it ended. A cause that they do not record stays unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final

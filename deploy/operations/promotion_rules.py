@@ -3,8 +3,6 @@
 The input is fence replies. A fenced replica rejects earlier epochs, so its log end is stable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 

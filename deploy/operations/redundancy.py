@@ -1,7 +1,5 @@
 """Decides whose absence has left a cluster unable to survive the loss of a node or a site."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Brings back the processes of a local cluster that were frozen, killed or stopped."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from deploy.clusters.interface import Cluster

@@ -1,7 +1,5 @@
 """The order and the safety check of a rolling restart."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from deploy.clusters import ClusterError

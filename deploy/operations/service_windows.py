@@ -1,7 +1,5 @@
 """Reads files of service windows (利用制限), applies them and formats their notices."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from datetime import date, datetime, time, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Brings the other site and the witness back after the last site has served alone (rule X7)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field

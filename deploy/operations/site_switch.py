@@ -4,8 +4,6 @@ With a leader it is planned (H2): the leader drains, so no request fails. Withou
 transaction is sent to etcd directly (E5), and the standby's replicas take over.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What both `kessai status` and the console say first: payments, failovers and the backup."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """Finds the processes that the targets of `kessai stop` and `kessai restart` stand for."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Compares the caller's topology with what a running cluster reports. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

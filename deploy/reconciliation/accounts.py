@@ -1,7 +1,5 @@
 """Puts every row of a daily file and every card record of its period in one category. No I/O."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 

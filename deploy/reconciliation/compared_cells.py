@@ -4,8 +4,6 @@ Many acquirers write their own terminal numbers, dates or times. A draft cannot 
 no ledger, so such a column is compared only if most of its cells are the ledger's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 

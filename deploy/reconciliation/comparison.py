@@ -4,8 +4,6 @@
 payment, `totals` checks the file against itself, and `accounts` proves that nothing was left out.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ period's start: together, the two files must have each such record once. Any oth
 A late record is treated as one at the start, unless its date is one of the `late_dates`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads an acquirer's daily file, also after a spreadsheet has saved it (docs/acquirers.md)."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import unicodedata

@@ -5,8 +5,6 @@ that had an effect. No index leads from a payment to its follow-ups, but its rec
 any is missing. They are looked for at its terminal first, and then in the order of time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Selects the ledger's side of a reconciliation from an export (node/storage/export.py)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Compares the merchant ids of a daily file with those of the ledger. No I/O."""
 
-from __future__ import annotations
-
 from deploy.inputs.values import clean
 
 

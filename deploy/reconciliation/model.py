@@ -1,7 +1,5 @@
 """The rows that a reconciliation compares, and the parts of its result."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from datetime import datetime

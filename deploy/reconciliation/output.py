@@ -1,7 +1,5 @@
 """Writes the result of a reconciliation as text, JSON or CSV, without holding all its findings."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Callable, Iterator
 from itertools import islice

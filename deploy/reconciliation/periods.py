@@ -1,7 +1,5 @@
 """Finds the period that a daily file covers, its late records, and the period before it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.inputs.values import InputError

@@ -1,7 +1,5 @@
 """Reads RRNs, and restores those that a spreadsheet has turned into numbers."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Lists the RRNs that a spreadsheet's number may stand for: the inverse of `read_as_number`."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator

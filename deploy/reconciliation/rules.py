@@ -4,8 +4,6 @@ Agreement needs proof. If the result depends on something that the file does not
 order of two rows, the payment is listed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The temporary database in which a daily file is joined with a ledger export."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Iterable, Iterator, Sequence

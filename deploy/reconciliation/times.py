@@ -1,7 +1,5 @@
 """Reads the times of a daily file with their resolution, and says what they prove. No I/O."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Iterable

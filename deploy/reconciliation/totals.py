@@ -4,8 +4,6 @@ A total is right if one group of rows explains all of its numbers, as counts or 
 sums. A `total` rule says which number is which.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """The sales site's routes. The merchant always comes from the client certificate."""
 
-from __future__ import annotations
-
 import logging
 import tempfile
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The site's own certificate, and the ones with which merchants sign in."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

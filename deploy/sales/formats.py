@@ -1,7 +1,5 @@
 """How transactions are shown: labels in English and Japanese, amounts, times and CSV."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterable
 from typing import IO, Final

@@ -1,7 +1,5 @@
 """Serves the sales site over TLS, and passes each client's certificate to the application."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Before each read, the replica must have every payment that was acknowledged befo
 One that fails, or does not catch up within `_CATCH_UP_S`, is passed over for the next.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """A merchant's transactions: their effect on the totals, filtering and paging. No I/O."""
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping

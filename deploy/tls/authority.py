@@ -1,7 +1,5 @@
 """Kessai's built-in CA: builds X.509 certificates that pass strict (RFC 5280) verification."""
 
-from __future__ import annotations
-
 import ipaddress
 import secrets
 from collections.abc import Iterable

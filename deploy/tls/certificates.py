@@ -9,8 +9,6 @@ ROLE/NAME/                      other clients, such as terminal/M42/T7/
 If a server has the name of a role, such as `backup`, that role's default client is in ROLE/all/.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path

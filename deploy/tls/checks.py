@@ -1,7 +1,5 @@
 """Read-only checks of a certificate directory, for `kessai certificates check` and `kessai up`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path

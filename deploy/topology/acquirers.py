@@ -1,7 +1,5 @@
 """The `[[acquirers]]` tables of a topology: who decides card payments (docs/acquirers.md)."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Topologies that differ from another in one thing, such as the number of nodes."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Normalises and checks the `[external_etcd]` table of a topology file."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A node paces its handshakes by itself. This optional limit adds a fixed rate, in the kernel.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 from typing import Annotated, Final

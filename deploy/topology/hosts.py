@@ -1,7 +1,5 @@
 """The `[[hosts]]` tables of a topology: the machines on which the cluster is installed."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

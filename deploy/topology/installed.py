@@ -1,7 +1,5 @@
 """The copy of the topology that is installed beside each node's settings, and that it reports."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from functools import lru_cache

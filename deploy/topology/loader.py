@@ -1,7 +1,5 @@
 """Finds, reads and validates topology files."""
 
-from __future__ import annotations
-
 import glob
 import logging
 import os

@@ -1,7 +1,5 @@
 """The immutable structs of a topology, and the process settings derived from them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The `[postgres]` table of a topology, which selects the PostgreSQL engine (docs/engines.md)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Validation rules that span several fields of a topology."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Writes a topology as a TOML file."""
 
-from __future__ import annotations
-
 import json
 
 import tomlkit

@@ -1,7 +1,5 @@
 """The types of a topology's text values, with their parsers (see `deploy.inputs.schema`)."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Builds the console's view of the alarms: each cause, its consequences and the next step."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Assembles the console web application from its tabs."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import Callable, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """Runs a web server in a thread."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

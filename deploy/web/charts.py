@@ -3,8 +3,6 @@
 Plots are SVG paths, so shapes scale with the page while labels keep their size.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Builds the view model of the console's status page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The parts of the console's status page that describe the PostgreSQL engine."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from deploy.bilingual import BilingualText, same

@@ -1,7 +1,5 @@
 """Polls a cluster once a second on behalf of all open console pages."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

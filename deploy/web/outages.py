@@ -8,8 +8,6 @@ unless one of two observations shows that payments were waiting:
   pause must also be too long for the traffic before it.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence

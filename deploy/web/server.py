@@ -1,7 +1,5 @@
 """Serves the console on loopback: full pages, then changed fragments as server-sent events."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

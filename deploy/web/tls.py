@@ -1,7 +1,5 @@
 """A web server's TLS context, which follows certificate renewals without a restart."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from pathlib import Path

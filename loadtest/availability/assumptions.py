@@ -3,8 +3,6 @@
 It also holds the targets and prices by which a review judges its designs.
 """
 
-from __future__ import annotations
-
 import unicodedata
 from contextlib import nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds and solves the continuous-time Markov chain of one topology."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Hashable, Mapping
 from functools import cache, partial

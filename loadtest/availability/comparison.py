@@ -1,7 +1,5 @@
 """Estimates several topologies, each with its own failure rates, and the majority layout."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import PurePath
 from typing import Final

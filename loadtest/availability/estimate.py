@@ -1,7 +1,5 @@
 """Turns a solved chain into yearly downtime, lost payments, contributors and sensitivities."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence

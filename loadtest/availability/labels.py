@@ -1,7 +1,5 @@
 """English and Japanese labels, and number formats, for availability results."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

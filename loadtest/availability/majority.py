@@ -3,8 +3,6 @@
 docs/decisions/0020-two-sites-or-a-majority.md compares it with the design.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

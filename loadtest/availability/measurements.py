@@ -1,7 +1,5 @@
 """Failover times measured by `kessai review`, stored with the topologies that they belong to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Annotated, Final, Literal

@@ -1,7 +1,5 @@
 """Renders estimates as a section of the review page."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

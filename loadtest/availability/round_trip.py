@@ -8,8 +8,6 @@ timeout, which does not depend on the distance.
 The witness and the terminals are taken to stay as near as they were.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.topology import Topology

@@ -1,7 +1,5 @@
 """How a cluster reacts to a failure or repair, without the time that the reaction takes."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Container, Hashable, Iterable, Mapping
 from contextlib import suppress

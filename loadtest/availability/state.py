@@ -1,7 +1,5 @@
 """A cluster's state in the availability model, and what can reach what in that state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

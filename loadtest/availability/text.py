@@ -1,7 +1,5 @@
 """Formats estimates for a terminal: a summary table with its notes, and each one's details."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final

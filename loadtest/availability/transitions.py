@@ -1,7 +1,5 @@
 """The events that change a state: failures, maintenance, repairs and manual failover."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from functools import lru_cache

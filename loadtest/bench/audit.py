@@ -1,7 +1,5 @@
 """Measures one replica's routine audit on ledgers of different sizes, after the same traffic."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Measures the real `kessai backup` commands on a local cluster with a directory as the target."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

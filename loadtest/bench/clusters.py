@@ -1,7 +1,5 @@
 """The targets of a benchmark: the echo, etcd, this checkout's clusters and those of a baseline."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -3,8 +3,6 @@
 The real ledger rules produce the rows, which are streamed into COPY.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final

@@ -1,7 +1,5 @@
 """etcd as a benchmark peer: each sale is one put-if-absent transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import permutations
 from typing import Any, Final, cast

@@ -4,8 +4,6 @@ All terminals dial the new leader as soon as it serves. That is the worst case f
 leaves out the time in which real terminals search for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import ssl

@@ -4,8 +4,6 @@ Its terminals send card sales, refunds, and top-ups of accounts that are all dif
 the cluster pauses. The ledgers lack one acknowledged payment, and have another one twice.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable, Iterator
 from itertools import chain

@@ -3,8 +3,6 @@
 `kessai bench --baseline` imports `fill` from this module of the other checkout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -4,8 +4,6 @@ It speaks just enough HTTP/2 for one `Settle` call at a time. Real terminals hav
 so a dial must be cheap here: otherwise a fleet's attempts time out in its own event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

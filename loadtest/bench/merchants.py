@@ -4,8 +4,6 @@ Each round ends by emptying the registry. Ratios are against the mean of the mea
 empty registry before and after. Payments are not retried.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Plots latency against throughput as a self-contained SVG: one row per mode, p50 beside p99."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

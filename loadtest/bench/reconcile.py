@@ -1,7 +1,5 @@
 """Measures the real `kessai acquirer reconcile`: one file, against ledgers of different sizes."""
 
-from __future__ import annotations
-
 import resource
 import subprocess
 import sys

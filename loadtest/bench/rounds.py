@@ -4,8 +4,6 @@ A machine's speed drifts, so a ratio compares two measurements of the same round
 starts with a different target.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Measures the real `kessai sales serve`: page latency, and its cost in payment throughput."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Targets that spread the load over one, two or more nodes with the same CPU limit each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

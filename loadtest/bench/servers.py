@@ -3,8 +3,6 @@
 `python -m loadtest.bench.servers HOST:PORT` prints its port once it listens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Benchmark targets that measure the cost of stage timing."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Each HTTP client posts the same JSON over a kept connection, and checks the status.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Reads the CPU time of a benchmark's processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 

@@ -5,8 +5,6 @@ own. The run misses its limit on downtime, so the verdict also measures it witho
 delay.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

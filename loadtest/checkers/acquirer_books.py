@@ -9,8 +9,6 @@ the horizon that has no record is compared only with the terminal's response. Th
 if a test acquirer's books are missing, or if no acquirer approved a payment.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections import Counter, defaultdict

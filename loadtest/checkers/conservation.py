@@ -9,8 +9,6 @@ accepted offer, and points are awarded once per receipt. Without the archive, th
 response from before the horizon is not checked, because a deleted record may have followed it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, starmap

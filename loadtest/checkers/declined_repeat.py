@@ -4,8 +4,6 @@ A repeat stands for a retry whose first reply was lost, so its answer is all tha
 hear. This rule is the same in every kind of run.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm

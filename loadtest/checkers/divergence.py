@@ -8,8 +8,6 @@ A replica that is catching up may lag but must not conflict. One discarded by a 
 noted and not compared.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Checks that the captures of a user's own system never exceed their authorisation."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm

@@ -1,7 +1,5 @@
 """Checks that a user's own system refunds no more than the terminal said."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm

@@ -8,8 +8,6 @@ A record from before the horizon may be in the archive instead. If the evidence 
 the checker cannot tell whether such a record was lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import attrgetter

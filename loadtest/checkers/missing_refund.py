@@ -1,7 +1,5 @@
 """Checks that a user's own system pays every refund that it approved."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm

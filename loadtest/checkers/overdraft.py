@@ -1,7 +1,5 @@
 """Checks that a user's own system charges no account more than it holds."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm

@@ -4,8 +4,6 @@ An inquiry that finds nothing and a refusal for a missing original are both ledg
 that is unaware of being fenced would miss what its successor has committed (rule R1).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import itemgetter
 from typing import Final

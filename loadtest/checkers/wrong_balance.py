@@ -1,7 +1,5 @@
 """Checks that each balance in a user's own system matches the account's charges."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm

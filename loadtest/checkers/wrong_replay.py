@@ -5,8 +5,6 @@ with the ledger. Only `replayed` may differ. Once a key is before the horizon, i
 unknown outcome instead, but no refusal, which would deny the charge.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from operator import attrgetter

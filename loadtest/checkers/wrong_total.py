@@ -1,7 +1,5 @@
 """Checks that each total of a user's own system moves by the run's net charges."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from loadtest.checkers import CheckResult, Harm

@@ -1,7 +1,5 @@
 """`kessai availability`: yearly downtime from assumptions and stored drill results."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path

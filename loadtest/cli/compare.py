@@ -1,7 +1,5 @@
 """`kessai compare`: runs the same drills on two topologies."""
 
-from __future__ import annotations
-
 import datetime
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Adds the live drill page to `kessai console`, and serves it for `--watch` and the demo."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Completes `kessai cutover` with the rehearsal drill and the verify step's test payments."""
 
-from __future__ import annotations
-
 import datetime
 import sys
 import time

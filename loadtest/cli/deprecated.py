@@ -1,7 +1,5 @@
 """The `--planted` options of `sim` and `drill run`, which forward to `kessai mutants`."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """What `kessai drill new` writes for a user's own system: an example, or a file to start from."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Commands that users of other tools try, and the Kessai commands that do those jobs."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.cli.root_group import Suggestion

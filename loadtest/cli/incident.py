@@ -1,7 +1,5 @@
 """`kessai incident`. It is here because it uses the drills' evidence and the reports' template."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

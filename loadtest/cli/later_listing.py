@@ -1,7 +1,5 @@
 """`kessai verify RUN --system FILE`: prints the result of a later listing."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from pathlib import Path

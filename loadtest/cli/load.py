@@ -1,7 +1,5 @@
 """`kessai load`: runs a load test against a running system and checks its thresholds."""
 
-from __future__ import annotations
-
 import datetime
 import math
 import os

@@ -1,7 +1,5 @@
 """`kessai load --metrics`: serves the terminals' requests to Prometheus while the test runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What `kessai load` does differently for a Kessai cluster and for a user's own system."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

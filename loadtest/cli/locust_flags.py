@@ -1,7 +1,5 @@
 """Answers Locust's options on `kessai load` with the option that does their job."""
 
-from __future__ import annotations
-
 from difflib import get_close_matches
 from typing import Final
 

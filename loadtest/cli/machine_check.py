@@ -1,7 +1,5 @@
 """Warns before a long measurement if other programs keep the machine busy."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """`kessai model`: model-checks the protocol with Spin."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict

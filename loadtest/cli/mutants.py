@@ -1,7 +1,5 @@
 """`kessai mutants`: mutation testing of the simulator and the drills."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Final

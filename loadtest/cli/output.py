@@ -1,7 +1,5 @@
 """Prints the results of drills and load tests, and Markdown tables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 Every other command reports its result in its exit status, and goes on if it cannot print.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.cli.root_group import IsProduct

@@ -1,7 +1,5 @@
 """Keeps test payments on a running cluster away from real acquirers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Final

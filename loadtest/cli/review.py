@@ -1,7 +1,5 @@
 """`kessai review`: compares topologies and attributes the results to design changes."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Keeps `kessai review` from replacing a file of the user's in the review directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The option `--system`, which replaces a Kessai cluster with the user's own system."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """How a command reports its verdict to CI: the exit status and the JUnit file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Serves the console beside a command: for the option `--watch`, and for the live demo."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Sends a fixed set of requests concurrently, for probes and for resolving unknown outcomes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

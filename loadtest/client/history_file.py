@@ -1,7 +1,5 @@
 """Reads and writes history files (NDJSON)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import fields, replace

@@ -1,7 +1,5 @@
 """The payment services, with their display names and traffic profiles."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Runs the same drills on two topologies, for `kessai compare`."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

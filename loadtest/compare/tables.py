@@ -1,7 +1,5 @@
 """Formats a comparison as Markdown."""
 
-from __future__ import annotations
-
 import datetime
 import platform
 from collections.abc import Iterator

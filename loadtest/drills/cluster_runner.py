@@ -1,7 +1,5 @@
 """Runs a drill on a Kessai cluster: starts it, and collects its logs and ledgers."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from pathlib import Path

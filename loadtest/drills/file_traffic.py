@@ -4,8 +4,6 @@ The file has its own generator. The drill's load continues at a low rate, so tha
 steady states are detected in the file's quiet periods too.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack

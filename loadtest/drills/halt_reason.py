@@ -1,7 +1,5 @@
 """Reads from a node's log why it halted."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

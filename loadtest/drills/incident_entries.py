@@ -1,7 +1,5 @@
 """Adds the faults of this machine's drills on hosts to an incident's timeline."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Migrates drill files of the first release, and the `drill.json` in its evidence."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

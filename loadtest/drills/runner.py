@@ -1,7 +1,5 @@
 """Runs one drill: starts the load, runs the steps, and seals the evidence."""
 
-from __future__ import annotations
-
 import datetime
 import signal
 from abc import ABC, abstractmethod

@@ -3,8 +3,6 @@
 A run either returns a result or is "not run". Ctrl-C always ends the series.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 

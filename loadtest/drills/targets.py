@@ -20,8 +20,6 @@ The steps `await` and `frozen` take a site's name, or the role that the site had
 began: initial-active-site or initial-standby-site.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """What a run records about the accounts and totals of a user's own system."""
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

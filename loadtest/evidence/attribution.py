@@ -23,8 +23,6 @@ the causes of the slow request. A request is slow in any of these cases:
 If the previous request was not slow, the cause is TERMINALS: there are too few for the rate.
 """
 
-from __future__ import annotations
-
 import bisect
 import enum
 import math

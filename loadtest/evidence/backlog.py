@@ -5,8 +5,6 @@ payment is *late* if it took much longer than those before the first fault. A *b
 of late or failed payments. It has cleared once none of them is waiting, and another is on time.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

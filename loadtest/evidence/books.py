@@ -3,8 +3,6 @@
 The rows have their own types here so that the checkers share no code with the test acquirer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 

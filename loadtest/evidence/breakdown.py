@@ -1,7 +1,5 @@
 """Summarises where a run's latency came from, in one pass and with bounded memory."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import defaultdict

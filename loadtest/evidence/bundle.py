@@ -19,8 +19,6 @@
 | `manifest.json` | versions, command, and the SHA-256 of every other file |
 """
 
-from __future__ import annotations
-
 import csv
 import hashlib
 from collections import defaultdict

@@ -9,8 +9,6 @@ sides of it. That is a likelihood ratio test for a change point, done in one pas
 shares.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A cluster's events at the end of a load test (`cluster-events.json`), and its outages."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whether the cluster was whole before and after a load test (`cluster-health.json`)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final

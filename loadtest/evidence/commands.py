@@ -1,7 +1,5 @@
 """The user's commands of a drill, which tie its verdict to a procedure."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass

@@ -13,8 +13,6 @@ gains little from a busy machine if it is frozen or dead, for all payments or fo
 stand in for them, so that it keeps its verdicts.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from bisect import bisect_left, bisect_right

@@ -1,7 +1,5 @@
 """Measures downtime in a history, and determines what ended it, for every verdict and report."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Iterable, Sequence

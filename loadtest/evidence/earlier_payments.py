@@ -7,8 +7,6 @@ declined, and no other request is, the operation fails. If the system declines 5
 1 of 20 is chance, and 10 of 20 fail.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections import Counter

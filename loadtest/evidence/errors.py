@@ -1,7 +1,5 @@
 """Counts the errors of a user's own system by their type. Their text may be secret."""
 
-from __future__ import annotations
-
 import datetime
 import math
 from collections.abc import Sequence

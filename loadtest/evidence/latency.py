@@ -1,7 +1,5 @@
 """Payment latency before, during and after each fault of a drill."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ Each wrong payment belongs to one of the drill's commands. That is the nearest i
 which ran between the last list of charges that showed it right and the first that blames it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

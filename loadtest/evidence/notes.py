@@ -1,7 +1,5 @@
 """What a result must say about how the user's own code was run. It decides nothing."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from loadtest.client.history import History

@@ -1,7 +1,5 @@
 """Measures each planned operation of a drill, from its start until the next command."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The one meaning of "served" and of "error", for drills, load tests, ramps and capacity tests."""
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

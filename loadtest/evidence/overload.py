@@ -1,7 +1,5 @@
 """The result of an overload experiment, as benchmarks and drills record it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

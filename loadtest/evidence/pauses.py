@@ -4,8 +4,6 @@ A generator that stands still sees no payment complete, whatever the system does
 virtual machine that is paused for 4 s gives a healthy cluster a downtime of 4 s.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.bilingual import BilingualText

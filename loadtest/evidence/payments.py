@@ -1,7 +1,5 @@
 """Selects the payments in a history, on which downtime, latency and throughput are measured."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

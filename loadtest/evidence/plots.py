@@ -1,7 +1,5 @@
 """The series that a drill has read from the user's Prometheus. They decide no verdict."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

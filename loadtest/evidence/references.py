@@ -3,8 +3,6 @@
 A migration that forgets a sequence does that. A refund by reference can then reach the wrong sale.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container
 from itertools import chain

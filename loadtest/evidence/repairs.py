@@ -1,7 +1,5 @@
 """Tells the downtime that a failure causes from that which its repair causes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Its first line is a `RowsHeader`, and each other line is a `RowEntry`. It only l
 decides no verdict, so a missing or damaged file leaves them unlabelled. The manifest shows that.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from contextlib import suppress

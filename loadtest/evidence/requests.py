@@ -1,7 +1,5 @@
 """Reduces each request of a load to one row, for the figures by type and over time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import Final

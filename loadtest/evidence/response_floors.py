@@ -7,8 +7,6 @@ timer delays them all. The quickest commit and the quickest trip through the net
 A backlog also delays every request, but it grows for seconds on end, and a timer does not.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

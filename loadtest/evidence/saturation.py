@@ -1,7 +1,5 @@
 """What a leader served while it was kept busy, and what stopped it from serving more."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A run has its own terminals and stored-value accounts, so its rows balance without the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final

@@ -3,8 +3,6 @@
 A provoked request carries its situation as its `memo`.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

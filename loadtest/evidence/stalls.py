@@ -5,8 +5,6 @@ if a command or a drill's fault hit a node or shared equipment as it began, or i
 a replica during it. Any other stall may be an overload, or a pause of the load generator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """What a run was sent to, described once for its verdict and its report."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

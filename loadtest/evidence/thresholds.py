@@ -3,8 +3,6 @@
 Thresholds are inclusive. A value of None, which means that it was not measured, meets none.
 """
 
-from __future__ import annotations
-
 from loadtest.evidence.metrics import Figures
 
 

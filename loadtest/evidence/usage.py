@@ -1,7 +1,5 @@
 """What a run used of its machine, and what other than the cluster can limit it."""
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Mapping, Sequence

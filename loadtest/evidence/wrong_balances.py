@@ -4,8 +4,6 @@ A payment whose charge is wrong counts with either amount, the one due or the on
 not reported a second time, and each expectation is a range.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Finds the payments of a user's own system that break a rule, for the checkers."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from itertools import starmap

@@ -1,7 +1,5 @@
 """The commands that every example's `ctl` has: up, down, healthy, count and demo."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Starts and stops an example's servers. The working directory must be the example's folder."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import signal

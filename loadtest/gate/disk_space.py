@@ -1,7 +1,5 @@
 """Compares the disk space that a load test will need with what is free, before it starts."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

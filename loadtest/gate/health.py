@@ -1,7 +1,5 @@
 """Observes whether a running cluster is whole, with the alarms that `kessai status` raises."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from coordinator.tls.connections import CertificateError

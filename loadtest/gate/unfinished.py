@@ -1,7 +1,5 @@
 """Keeps a load test's folder readable if its command never gets to seal it."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import tempfile

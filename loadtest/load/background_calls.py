@@ -4,8 +4,6 @@ Their number grows for as long as an outage lasts. If all of them kept retrying,
 the generator, which could then no longer measure the recovery.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

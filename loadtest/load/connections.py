@@ -1,7 +1,5 @@
 """The connections that one process's terminals share (docs/load-reference.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

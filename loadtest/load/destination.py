@@ -1,7 +1,5 @@
 """Chooses where a process's terminals send their requests, and what they send."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Starts and stops Locust."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

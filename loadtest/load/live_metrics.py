@@ -5,8 +5,6 @@ sends its records. One port therefore serves them all, the terminals do no extra
 counts come from the same records as the report's (`loadtest.evidence.requests`).
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Iterator

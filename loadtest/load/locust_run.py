@@ -1,7 +1,5 @@
 """Feeds the results of a planned load into Locust's statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

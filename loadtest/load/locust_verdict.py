@@ -1,7 +1,5 @@
 """The verdict of a plain Locust run. Workers report their payments, and the master decides."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

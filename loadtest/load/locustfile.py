@@ -7,8 +7,6 @@ KESSAI_TLS names the directory of the client certificate (docs/operations/certif
 A scenario of your own is a short file with a subclass of `Terminal`: see docs/scenarios.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime
 import itertools

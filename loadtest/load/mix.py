@@ -1,7 +1,5 @@
 """A user-defined traffic mix, and the terminal that generates it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

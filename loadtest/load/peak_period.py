@@ -1,7 +1,5 @@
 """Finds the busiest period of a load, from its profile or from the requests of a replay."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Final

@@ -4,8 +4,6 @@ loadtest/load/generator.py starts it with `--plan PLAN.json`. Importing locust p
 library for gevent, so nothing but a locust process imports this.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import select

@@ -4,8 +4,6 @@ The loop's own timers fire 0.7 ms late at the median, and every request's latenc
 that. Python has `os.timerfd_create` only from 3.13 on, so this calls the C library.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

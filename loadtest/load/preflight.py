@@ -1,7 +1,5 @@
 """Finds certificate and network mistakes before a load test; gRPC reports only UNAVAILABLE."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterable, Sequence

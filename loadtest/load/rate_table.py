@@ -1,7 +1,5 @@
 """Reads a load profile from a table of times and rates (docs/traffic.md)."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -1,7 +1,5 @@
 """Lets a listener take only some arguments of an event, so that the event can gain new ones."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What the generator and a scenario's runner both need to keep Locust's request statistics."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

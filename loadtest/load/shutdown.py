@@ -4,8 +4,6 @@ On its own, Locust rewrites the CSV files on a timer but not at exit, writes the
 it stops the users on Ctrl-C, and waits only half a second for the last statistics of its workers.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Chooses what each terminal of a load plan sends, and when."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from functools import partial

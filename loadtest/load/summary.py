@@ -1,7 +1,5 @@
 """What was understood of a replay file or a rate table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path

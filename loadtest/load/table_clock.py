@@ -1,7 +1,5 @@
 """The times of day that the moments of a load stand for, if it follows a day or a rate table."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

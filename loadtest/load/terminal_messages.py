@@ -5,8 +5,6 @@ sends a `Batch` when it is ready, one each second of the load, and a last one. I
 when its standard input closes, so it cannot outlive the parent.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from loadtest.client.history import Line, ResultRecord

@@ -3,8 +3,6 @@
 Only the child sends requests, so this module avoids the slow import of gRPC.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

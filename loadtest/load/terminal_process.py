@@ -4,8 +4,6 @@ Under gevent, grpcio passes every completion through a thread pool, which double
 request. asyncio cannot run beside gevent's patches, so it gets a process of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Checks of a time column as a whole, for mistakes that no single row shows."""
 
-from __future__ import annotations
-
 import itertools
 from datetime import date
 from typing import Final

@@ -1,7 +1,5 @@
 """A replay or rate table at a given speed: its profile and its peak."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The time columns of replay files and rate tables."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -4,8 +4,6 @@ Each terminal has its own endless sequence of turns. A busy terminal is not queu
 become late, and their latency still counts from the time at which they were due.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

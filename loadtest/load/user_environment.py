@@ -4,8 +4,6 @@ Locust runs with a filtered environment (`deploy.environment`), and its output i
 code runs in a child of Locust, and needs the opposite of both.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

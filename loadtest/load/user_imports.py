@@ -1,7 +1,5 @@
 """Lets a system file or a scenario import the modules of the user's own project."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

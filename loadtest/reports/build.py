@@ -1,7 +1,5 @@
 """Builds the report model of one drill from its evidence, without I/O."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The table, chart and sentences of a capacity test, for the terminal and the page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

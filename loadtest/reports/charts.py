@@ -1,7 +1,5 @@
 """Computes the layout of the timeline chart that templates/timeline.svg draws."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Aggregates drill reports across repeated runs and topologies, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Concludes a failed drill or load test in one or two sentences, with the worst fact first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

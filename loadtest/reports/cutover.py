@@ -1,7 +1,5 @@
 """Puts the drills of a user's old and new system side by side, without I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

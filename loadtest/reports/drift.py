@@ -1,7 +1,5 @@
 """How latency and the nodes' memory changed over a load test, in a fixed number of intervals."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator

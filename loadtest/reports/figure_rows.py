@@ -1,7 +1,5 @@
 """Each figure beside its limit, as the terminal and the pages show a drill or a load test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """JUnit XML: one test case per run of a drill and situation in it, or per check of a load test."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final

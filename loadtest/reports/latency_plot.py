@@ -3,8 +3,6 @@
 A cell is drawn if even one request falls into it, so outliers are never averaged or sampled away.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The wording and tables of a latency breakdown, shared by the terminal and the HTML report."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """The conclusion of a later listing, for the terminal and for its row in a report."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds in a load test's history when another server began to answer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice, pairwise

@@ -4,8 +4,6 @@ A recorded run of the same drill on the other system is shown on the same time a
 run concurrently.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Lays out a load test's rates and latencies over time, and a ramp's over its rate."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The parts of a run's page that only a load test has, such as a ramp's steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

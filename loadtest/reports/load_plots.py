@@ -1,7 +1,5 @@
 """The plots of a load test. They are sealed with its verdict, while its history is at hand."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path

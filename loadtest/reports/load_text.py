@@ -1,7 +1,5 @@
 """The conclusion of a load test, and the lines above it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Builds Markdown tables and updates the generated sections of documents."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Places the wrong payments, affected customers and servers of an own system on its timeline."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 Times are in seconds since the load started. Durations have their unit in their name.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """Adds the first release's keys to a report's JSON. Each repeats data from a current key."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from loadtest.checkers import checkers

@@ -1,7 +1,5 @@
 """Lays out a load test's outages in the lanes of a drill's timeline."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.clusters.interface import SITE

@@ -1,7 +1,5 @@
 """The sentence about a load's peak."""
 
-from __future__ import annotations
-
 from deploy.bilingual import BilingualText
 from loadtest.reports.request_tables import format_rate
 from loadtest.reports.words import filled

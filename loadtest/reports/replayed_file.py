@@ -1,7 +1,5 @@
 """Shows a replayed file in a report: its rows in the table, and its clock on the latency plot."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

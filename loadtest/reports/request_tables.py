@@ -1,7 +1,5 @@
 """The tables of types, ramp steps and baselines, for the terminal and the pages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 

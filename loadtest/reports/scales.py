@@ -1,7 +1,5 @@
 """Gives the charts of drills that are compared the same scales."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Chooses the headline figures of a page. One that cannot apply is left out."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Lays out a `UsagePlot` as line charts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A long run is divided into intervals, and each keeps its highest sample, so no peak is lost.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """The sentence that concludes a drill, in the terminal and at the top of its report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """The English and Japanese text of reports (`words.toml`). Log lines are not translated."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final

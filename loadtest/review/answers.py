@@ -4,8 +4,6 @@ The manual is in English only. Every claim is computed from a review, so a sente
 disappears with its figures. Each public function returns paragraphs of Markdown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final

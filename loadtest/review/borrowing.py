@@ -5,8 +5,6 @@ the scenario `depends_on`, and the same ending by the quorum rules. For example,
 two switches can lend its run of a switch failure, but one with a single switch cannot.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """What a review chooses from: its designs, and the present system with some of the changes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ A system's figure is always that of its worst run, because that run decides a pe
 one review have the same share of a core, which `Plan.current` ensures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from deploy.bilingual import BilingualText, same

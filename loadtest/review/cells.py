@@ -1,7 +1,5 @@
 """The form of the review's tables: one figure in a cell, and the caveats below the table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from operator import attrgetter

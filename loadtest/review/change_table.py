@@ -1,7 +1,5 @@
 """The table of each change's price and gains, which add up to those of the whole renewal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

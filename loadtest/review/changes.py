@@ -1,7 +1,5 @@
 """Finds what each change of the renewal is worth, and which targets need it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The bars that turn the table of downtime by failure into a chart, on the page and as a file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from loadtest.reports.page import environment

@@ -1,7 +1,5 @@
 """Writes the choice as a topology file, so that it can be measured, drilled and started."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The table of every combination of the purchases, from which the choice can be checked."""
 
-from __future__ import annotations
-
 from loadtest.review import words
 from loadtest.review.cells import Cell, Row, Table, modelled_cell
 from loadtest.review.decision import Decision

@@ -3,8 +3,6 @@
 Four changes allow twelve combinations, because automatic failover needs the identical standby.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass

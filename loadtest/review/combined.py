@@ -7,8 +7,6 @@ An own capacity replaces the published capacities of every topology. Even the sa
 is worth more or less on another processor.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """English sentences for docs/results.md that compare the new design's figures with another's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final

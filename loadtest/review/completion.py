@@ -1,7 +1,5 @@
 """Completes the results of a topology that is not a column with runs that it can borrow."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from msgspec.structs import replace

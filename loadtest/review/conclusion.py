@@ -1,7 +1,5 @@
 """The review's answer in plain sentences: what to buy, its price, and what it leaves open."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial, reduce
 from typing import Final

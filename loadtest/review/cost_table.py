@@ -1,7 +1,5 @@
 """The yearly costs of the present system and of the choice, rounded so that they add up."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from itertools import accumulate, pairwise

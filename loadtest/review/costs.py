@@ -1,7 +1,5 @@
 """Counts what a topology needs, and prices it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

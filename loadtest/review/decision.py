@@ -1,7 +1,5 @@
 """Judges each design of a review by a centre's targets, and prices it and its changes."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

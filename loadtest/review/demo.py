@@ -1,7 +1,5 @@
 """The part of a review that `kessai demo --compare` runs, and its verdict."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

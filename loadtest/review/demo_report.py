@@ -1,7 +1,5 @@
 """The table and sentences of `kessai demo --compare`, and its page and JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path

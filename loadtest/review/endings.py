@@ -1,7 +1,5 @@
 """How a failure ends, according to the yearly model's rules, which use the servers' quorum code."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A page whose runs all come from one release names it once. Otherwise, each revie
 releases, and a review that has several also labels each of its measurements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """The review as Markdown, for a committee's papers and for the manual."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 

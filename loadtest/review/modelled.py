@@ -1,7 +1,5 @@
 """The review's yearly estimates, including those for alternatives that no drill can run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Splits the evidence of one drill into a measurement per scenario, without I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from statistics import fmean

@@ -1,7 +1,5 @@
 """The tables of the review's first page: the choice's cost, the designs, and what to buy first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 

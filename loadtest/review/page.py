@@ -1,7 +1,5 @@
 """Writes a review as a self-contained page and as JSON, and its decision as Markdown and CSV."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from operator import attrgetter
 from pathlib import Path

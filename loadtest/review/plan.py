@@ -1,7 +1,5 @@
 """A review's settings, and the runs that are still missing."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Each is a review's results.json with one run per line, and with each topology stored only once.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Sequence

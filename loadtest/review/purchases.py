@@ -4,8 +4,6 @@ Each purchase is compared with the system that the earlier ones leave, and the l
 the design. So the purchases add up, even where two changes prevent the same outage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container
 from dataclasses import dataclass, replace
 from typing import Final

@@ -4,8 +4,6 @@ A difference between two designs is taken with the same input changed in both. S
 separate ranges would count an error that they share, such as the rate of software faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Chooses the best design, and finds whether another assumption would change that choice."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache

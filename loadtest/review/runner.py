@@ -1,7 +1,5 @@
 """Runs what a review is missing, one cluster at a time."""
 
-from __future__ import annotations
-
 import dataclasses
 import importlib.metadata
 import math

@@ -1,7 +1,5 @@
 """What a review measures, and how several measurements are combined into one drill."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """The decision's tables as CSV, with one line for each cell."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The review directory (docs/review.md), which is saved after every run."""
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import Iterator
 from contextlib import contextmanager

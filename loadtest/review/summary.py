@@ -1,7 +1,5 @@
 """Aggregates runs into the review's tables, without I/O. This is the schema of review.json."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from dataclasses import dataclass, field

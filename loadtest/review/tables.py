@@ -1,7 +1,5 @@
 """The tables behind the decision, shared by the page, the terminal and the Markdown output."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Finds the figure by which each of a centre's targets is judged, and judges it."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence

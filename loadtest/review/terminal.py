@@ -1,7 +1,5 @@
 """Prints the review in a terminal of 80 columns or more."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Mapping

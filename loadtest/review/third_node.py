@@ -1,7 +1,5 @@
 """Says what the third node adds to the choice, and whether that is worth its price."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from deploy.bilingual import BilingualText, same

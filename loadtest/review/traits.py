@@ -4,8 +4,6 @@ Each scenario names one of the functions below as its `depends_on`. Two topologi
 if that function gives the same value for both (`borrowing.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Topologies derived from the design under review: other sizes, and one change removed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The review's English and Japanese text (`words.toml`), and the wording of its results."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a change or a design saves in a year, and whether that is worth its price."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from operator import attrgetter

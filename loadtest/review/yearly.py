@@ -1,7 +1,5 @@
 """Passes measured failover times to the availability model, and checks it against the drills."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Formats yearly figures and money, with a range and no more digits than that supports."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from decimal import Decimal

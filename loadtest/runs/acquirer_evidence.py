@@ -1,7 +1,5 @@
 """Waits for the outboxes to drain after the load, and copies the test acquirers' books."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Collection, Mapping
 from pathlib import Path

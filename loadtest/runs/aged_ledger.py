@@ -5,8 +5,6 @@ node's database is read directly instead. The rows of the preloaded terminals ar
 their checksums summed, in SQL. All other rows and the log are exported and audited as usual.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor

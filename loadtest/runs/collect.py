@@ -10,8 +10,6 @@ exported at different log indexes. Each export must be at or after `run_end_inde
 which the run's own rows no longer change.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Measures for how long the processes of a run were ready to run but had no core."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Says every few seconds how far a long computation is, and how much time it has left."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Finds the CPU quotas that apply to a process, in cgroups of version 1 and 2."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass

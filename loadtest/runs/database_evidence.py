@@ -3,8 +3,6 @@
 All nodes read one primary, so exports from several nodes would compare a database with itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Streams ledger exports to files, concurrently and without a limit on their size."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait

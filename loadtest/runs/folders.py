@@ -1,7 +1,5 @@
 """Gives each of several simultaneous runs folders of its own."""
 
-from __future__ import annotations
-
 import datetime
 import fcntl
 import itertools

@@ -1,7 +1,5 @@
 """Samples the machine's processor time during a run, by who used it."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

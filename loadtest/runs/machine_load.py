@@ -1,7 +1,5 @@
 """Detects other work on the machine, which would distort a measurement (docs/environment.md)."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

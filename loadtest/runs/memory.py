@@ -1,7 +1,5 @@
 """Reads the peak memory of a run's processes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from pathlib import Path

@@ -3,8 +3,6 @@
 The real ledger rules produce the rows, which are then written directly to the database.
 """
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from collections.abc import Collection, Iterator, Sequence

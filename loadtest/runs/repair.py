@@ -1,7 +1,5 @@
 """Repairs whatever a user has broken by hand in a temporary cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ run's rows have stopped changing, which is confirmed afterwards. They use the ca
 service, which nodes of earlier releases have too.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

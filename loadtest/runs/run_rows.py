@@ -5,8 +5,6 @@ of its accounts. Neighbouring keys are asked for together, which can bring along
 rows: at most one page for each key. `RunScope.filter` drops those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice

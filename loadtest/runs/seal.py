@@ -1,7 +1,5 @@
 """The files that every run seals, and the comparison of sealed results with recomputed ones."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import math
 import platform

@@ -1,7 +1,5 @@
 """Polls a drill's cluster, and waits for its leader to report a given state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Final

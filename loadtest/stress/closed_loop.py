@@ -1,7 +1,5 @@
 """Closed-loop clients: a fixed number of requests in flight, as unary calls or on streams."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import string

@@ -4,8 +4,6 @@ The limiter is a separate process, so a busy load generator cannot delay it. It 
 and exits when its standard input closes, which includes the death of its parent.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """An open-loop client: independent unary calls that arrive without waiting for responses."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

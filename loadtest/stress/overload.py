@@ -3,8 +3,6 @@
 Goodput is the rate of approvals that reach their caller before the call's deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

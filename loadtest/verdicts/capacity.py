@@ -1,7 +1,5 @@
 """The one meaning of "sustained", for ramps, `kessai capacity` and the review."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -5,8 +5,6 @@ if the ordinary payments are right, the bookings fit that cause, it fits at leas
 and no other row contradicts it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Sequence
 from typing import Final

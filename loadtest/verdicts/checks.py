@@ -1,7 +1,5 @@
 """A check is a metric, a value and a limit."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 

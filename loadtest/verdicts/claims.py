@@ -4,8 +4,6 @@ The terminal, the page, JSON and JUnit all show this one list. A claim counts as
 a count above zero behind it, so a run without data checks nothing.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import shlex

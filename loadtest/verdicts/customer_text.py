@@ -1,7 +1,5 @@
 """Says what a run did to the customers of a user's own system, and what it exercised."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.bilingual import BilingualText

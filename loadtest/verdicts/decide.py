@@ -1,7 +1,5 @@
 """Rules on a run's checks. A missed limit fails, unless it would be met without measured delay."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Says what became of the refunds and captures of earlier payments after a planned operation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

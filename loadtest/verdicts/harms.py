@@ -4,8 +4,6 @@ A checker's count is a released key, and is a sum: "duplicate charges" has every
 charged too much. An engineer who looks for ids that are booked twice needs its parts.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

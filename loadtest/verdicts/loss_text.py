@@ -1,7 +1,5 @@
 """Says when a user's own system got payments wrong, for how much, and by which server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

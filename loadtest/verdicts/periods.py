@@ -5,8 +5,6 @@ its end, the offered requests were served, no backlog was building up, and every
 `judge_periods` returns one check for each of these conditions.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Estimates how large a server must be for the planned peak."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

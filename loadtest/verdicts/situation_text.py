@@ -1,7 +1,5 @@
 """What each situation is called, and what usually causes and mends its failure."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from deploy.bilingual import BilingualText

@@ -4,8 +4,6 @@ A *case* is one occurrence: a sale with its retries and reversal, two sales of o
 original with its follow-ups. It has *run* only if what it is about really happened.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

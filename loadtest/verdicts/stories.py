@@ -1,7 +1,5 @@
 """Tells what was sent for one payment, and what its customer was charged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from deploy.bilingual import BilingualText, same

@@ -1,7 +1,5 @@
 """The wording of checks that drills and load tests share. Nothing is decided from it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

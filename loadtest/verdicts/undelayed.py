@@ -1,7 +1,5 @@
 """Works out the history that a run would have had without its measured delay."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace

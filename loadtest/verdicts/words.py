@@ -1,7 +1,5 @@
 """The English and Japanese text of stories and conclusions (`words.toml`)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

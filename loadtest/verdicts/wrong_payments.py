@@ -1,7 +1,5 @@
 """Lists everything that a user's own system got wrong: all in a CSV file, and a few as examples."""
 
-from __future__ import annotations
-
 import csv
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -9,8 +9,6 @@ ended. It counts as lost (Q10) only if it has not signed on again within the acq
 10 s more.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Takes one payment from its first commit, through the acquirer, to its result (Q1 to Q6)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Mapping

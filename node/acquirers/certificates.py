@@ -1,7 +1,5 @@
 """Reads when the certificates of an acquirer's link expire, for the status and for operators."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The connection to an acquirer: ISO 8583 frames over TLS, or over plain TCP on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

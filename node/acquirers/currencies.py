@@ -1,7 +1,5 @@
 """The ISO 4217 numbers of the currencies in `kessai_wire.validation.EXPONENT`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _CODES: Final = """

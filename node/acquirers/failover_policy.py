@@ -22,8 +22,6 @@ Times are milliseconds.
 - The leader prefers its own site, then the most links, then a node that is not slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

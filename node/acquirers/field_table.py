@@ -3,8 +3,6 @@
 Importing this module needs the `acquirers` extra. An error names a field, and never its content.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import iso8583

@@ -1,7 +1,5 @@
 """Store-and-forward: reads the ledger's outboxes and starts the work that they hold (Q4, Q5)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

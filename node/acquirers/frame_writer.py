@@ -1,7 +1,5 @@
 """Writes frames to a socket: in one call per event loop turn, and with bounded memory."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

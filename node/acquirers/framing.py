@@ -1,7 +1,5 @@
 """Splits a byte stream into messages, each preceded by its length. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from node.acquirers.messages import InvalidMessage

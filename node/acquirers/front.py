@@ -1,7 +1,5 @@
 """Stands between the payment API and either engine, and involves acquirers where they apply."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """An operator's calls on the messages that acquirers have rejected (Q8)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

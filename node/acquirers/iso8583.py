@@ -3,8 +3,6 @@
 Importing this module needs the `acquirers` extra. An error names a field, and never its content.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -3,8 +3,6 @@
 A link that is up opens its next connection beside the current one, so that no response is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, OrderedDict

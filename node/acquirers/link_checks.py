@@ -1,7 +1,5 @@
 """Times a node's links, and tests them with echoes when the leader asks about them (Q10)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

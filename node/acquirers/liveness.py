@@ -4,8 +4,6 @@ If a connection's requests have had no response at all for 0.75 s, the node send
 s until one arrives.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 TICK_S: Final = 0.25

@@ -1,7 +1,5 @@
 """Finds the request that a response answers, also if field 37 does not name it. No I/O."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import NamedTuple
 

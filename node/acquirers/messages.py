@@ -1,7 +1,5 @@
 """The messages that a node exchanges with an acquirer, apart from their encoding. No I/O."""
 
-from __future__ import annotations
-
 import enum
 from typing import Final, Protocol
 

@@ -4,8 +4,6 @@ The breaker opens after five unanswered payments, and then lets one through ever
 payment does not count if another was answered, or the connection was lost, while it waited.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator, Sequence
 from typing import Final, Protocol

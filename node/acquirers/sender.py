@@ -1,7 +1,5 @@
 """Sends one acquirer its advices and reversals, and commits its responses (Q4, Q6, Q8, Q9)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """One connection to an acquirer, from its sign-on to its end: echoes, sign-off and draining."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Final, Protocol

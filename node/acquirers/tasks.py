@@ -1,7 +1,5 @@
 """A set of background tasks that are cancelled together, and whose failures are reported."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Coroutine

@@ -1,7 +1,5 @@
 """Timeouts that do not blame an acquirer for time in which this node was paused or starved."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -5,8 +5,6 @@
 - Within each of these two classes, merchants take turns, and so do the terminals of a merchant.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Authorisation and rate limiting of gRPC calls, by client certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

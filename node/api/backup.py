@@ -1,7 +1,5 @@
 """`Control.Backup`: streams committed log entries, or a snapshot, to the backup service."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

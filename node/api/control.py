@@ -1,7 +1,5 @@
 """The Control service: status, audit, export, switchover and fencing."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Maps every error to a gRPC status, an ISO 8583 response code and retry advice (docs/api.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final, NoReturn

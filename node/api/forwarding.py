@@ -8,8 +8,6 @@ This is as safe as any retry (rule C2 in docs/protocol.md), because the request 
 idempotency key. A relayed call without a response has an unknown outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NoReturn

@@ -7,8 +7,6 @@ A hello is only a small part of a connection's cost. During a lasting backlog, t
 thousands before their replies arrive, all together. It then waits briefly for those replies too.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections import deque

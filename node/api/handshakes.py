@@ -13,8 +13,6 @@ ports are then *narrowed*: each turn of the event loop accepts only a few connec
 kernel drops the SYNs beyond a short queue. See docs/overload.md#new-connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

@@ -1,7 +1,5 @@
 """The gRPC health service, and the names that the payment port reports through it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """`Control.Held` and `Control.DecideHeld`: the messages that acquirers have rejected."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

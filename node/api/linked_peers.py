@@ -1,7 +1,5 @@
 """Finds a peer that can reach an acquirer, where every node serves payments (Q10)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

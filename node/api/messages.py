@@ -4,8 +4,6 @@ Every settlement passes here twice, on the leader's one Python thread, so the tw
 (`settle_command`, `settle_reply`) do nothing twice and allocate little.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

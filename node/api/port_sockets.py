@@ -1,7 +1,5 @@
 """Opens a payment port's listening sockets, and asks Linux how far a handshake has come."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`Control.Range`, `Retain` and `SetRetention`: the archiver's reads and orders, and its policy."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

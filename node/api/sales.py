@@ -1,7 +1,5 @@
 """`Control.Sales`: streams one merchant's business day to the sales site."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Generator, Mapping

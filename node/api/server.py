@@ -3,8 +3,6 @@
 A node has a payment port and a control port. Both offer health checks and reflection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 

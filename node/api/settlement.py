@@ -1,7 +1,5 @@
 """The settlement service: unary calls and the stream, from request to receipt."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

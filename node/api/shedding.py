@@ -1,7 +1,5 @@
 """Load shedding: which calls wait, which are served and which are rejected. No I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container
 from math import inf

@@ -1,7 +1,5 @@
 """Decides when committed entries are applied. Applying runs on the event loop, in short slices."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ a command in flight could change the result (C5). When the leader steps down, co
 unknown or not proposed (T9).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

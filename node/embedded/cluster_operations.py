@@ -3,8 +3,6 @@
 It also verifies the epoch of a forced failover. `ReplicatedLedger` delegates these calls here.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

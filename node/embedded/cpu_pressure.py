@@ -1,7 +1,5 @@
 """Derives the gap between batches from what a batch costs and how scarce the CPU is."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs in place of a node whose data was found damaged at startup, until it is rebuilt."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from coordinator.etcd.client import EtcdClient

@@ -4,8 +4,6 @@ It implements the caller's contract in `node/replication/__init__.py`. The store
 threads; everything else runs on the event loop, including the applying of committed entries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

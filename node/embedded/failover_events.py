@@ -1,7 +1,5 @@
 """Summarises an unplanned leader change as one event: old leader, cause and duration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

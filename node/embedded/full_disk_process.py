@@ -1,7 +1,5 @@
 """Runs in place of a node whose disk is full, until its store can be opened again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

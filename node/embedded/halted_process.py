@@ -4,8 +4,6 @@ It takes no part in replication and does not open the payment port. It only repo
 control and metrics ports and in the event log, and waits for the remedy.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import Any, ClassVar

@@ -5,8 +5,6 @@ within its site itself. For the standby site, it fails the coordinators' probes,
 It leaves a slow site in the same way (H4), because that move must not lose a link or a service.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Decides when the entries that the replica has released are deleted from disk (M5, M6)."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A failed node can thus be replaced at a new address without restarting the survi
 the last quorum. All other settings, including the list of peers, are read only at startup.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path

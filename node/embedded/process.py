@@ -3,8 +3,6 @@
 On SIGTERM or SIGINT the node hands over leadership, and then closes its parts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

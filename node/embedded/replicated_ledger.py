@@ -4,8 +4,6 @@ Errors that need no log access (not the leader, no quorum, queue full, storage f
 immediately. Other results are futures that the batcher resolves.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Makes, downloads and installs ledger snapshots for the driver (M4)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future

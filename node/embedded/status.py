@@ -1,7 +1,5 @@
 """Describes a node to operators: its status, its fence reply and what blocks an upgrade."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from coordinator.configuration import Configuration

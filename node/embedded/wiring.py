@@ -4,8 +4,6 @@ Nothing here knows of sockets or of the machine: the caller supplies them as an 
 Every connection is a required argument, so a missing one fails the type check and the start.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Executor

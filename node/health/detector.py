@@ -12,8 +12,6 @@ A leader works harder than its followers, and its own work must not count agains
 - Nothing counts during maintenance such as an audit or a snapshot, or shortly after it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from statistics import median_low

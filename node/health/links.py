@@ -4,8 +4,6 @@ Reports share the replication connection, so they wait for the same TCP retransm
 entries do. Unlike acknowledgements, they do not wait for the peer's disk.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Samples a node's disk and CPU, exchanges health reports, and informs the replica."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """Measures how much CPU time this process uses, and how much it could get."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

@@ -16,8 +16,6 @@ leader, which very slow disks cause by themselves (T10).
   anew. A slow site has *failed* while at least half of its running nodes report this.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from statistics import median_high, median_low

@@ -1,7 +1,5 @@
 """Summarises recent samples of a delay. No I/O; times are milliseconds."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from statistics import fmean

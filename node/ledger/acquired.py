@@ -4,8 +4,6 @@ A pending payment is an item in its terminal's outbox, and gets its record when 
 Totals, closes and the sales site therefore see only decided payments.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

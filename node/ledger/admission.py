@@ -1,7 +1,5 @@
 """Checks before logging: replays, reused keys, invalid originals and unavailable services."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Applies log entries to the ledger, including daily closes (日計), and serves ledger reads."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Ledger consistency checks, and digests for comparing replicas."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

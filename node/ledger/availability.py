@@ -1,7 +1,5 @@
 """Pre-checks that refuse what the cluster's log format or the active site cannot offer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from node.ledger.admission import ALWAYS, Admit, Answer, Refusal, RefusalKind

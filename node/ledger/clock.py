@@ -4,8 +4,6 @@ A correction is a control entry that is stamped with the corrected time. The led
 remains the timestamp of its newest entry, which restarts, snapshots and backups already keep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final

@@ -8,8 +8,6 @@ The first field of a batch is its format, so an older log stays readable.
 rules.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ As with service windows, admission is final: a control command is never in fligh
 payment (C6). Followers therefore do no work for the registry.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ A *period* is one service of one terminal between two closes. Its row sums its d
 its closing is deleted too, and is then added to the row of its terminal and service.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ A key contains its business date. If that date is before the horizon and the key
 request may be the retry of an archived payment, so it is not executed.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterable
 from contextlib import suppress

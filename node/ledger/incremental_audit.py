@@ -6,8 +6,6 @@ adds new records to running sums of its own, then compares the affected rows wit
 A deletion inserts no record. The audit after one must start from nothing and read every row.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager

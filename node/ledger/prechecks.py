@@ -8,8 +8,6 @@ exists (C5). That applies in two cases:
   token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from node.ledger.admission import Admit

@@ -5,8 +5,6 @@ EARN is its own receipt. A receipt need not be in the ledger: during an outage t
 cash, and the receipt carries the key of the request that failed.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from node.ledger.commands import Command, State, Type

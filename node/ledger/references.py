@@ -8,8 +8,6 @@ A forced failover therefore raises the offset (N2), and a restore raises the ind
 ledger starts with an offset if an acquirer may know the numbers of an earlier one (N5).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sized
 from typing import Final, Protocol

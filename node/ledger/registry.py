@@ -5,8 +5,6 @@ of one per terminal. Each shard has two rows, and a bitmap in the head row selec
 update writes the spare rows in parts, one log entry each, and its last part flips their bits.
 """
 
-from __future__ import annotations
-
 import enum
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ The archiver names each row with the digest of the version that it stored, so a 
 since is not deleted. The rules here decide what stays, whatever the archiver asks for.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

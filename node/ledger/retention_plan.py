@@ -4,8 +4,6 @@ The archiver copies the old rows with `copy_old_rows`, and `plan` then runs the 
 on that copy. What is archived is therefore exactly what the ledger will agree to delete.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain

@@ -1,7 +1,5 @@
 """What the ledger knows of its retention: the policy, the archive and its objects (A6, A7)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Final
 

@@ -1,7 +1,5 @@
 """The business rules for each transaction type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 from typing import Final

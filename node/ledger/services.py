@@ -3,8 +3,6 @@
 The rules that a client can check by itself are defined in `kessai_wire.services`.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Final
 

@@ -3,8 +3,6 @@
 `retention` stores these sums, so a change to what they count needs a new log format.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The ledger's tables: their rows, and how they are stored."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """Request validation, which is defined in `kessai_wire.validation`, and partial DCC amounts."""
 
-from __future__ import annotations
-
 from kessai_wire.validation import DIGITS_MAX as DIGITS_MAX
 from kessai_wire.validation import DIGITS_MIN as DIGITS_MIN
 from kessai_wire.validation import EXPONENT as EXPONENT

@@ -4,8 +4,6 @@ A control entry stores them in the ledger. Each entry is checked against its own
 all replicas agree regardless of their clocks. Times are Unix milliseconds.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Collection, Iterator, Sequence
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The ledger rows that one batch of commands reads and changes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Conditions of the database that need an operator, but do not stop the node from serving."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from math import inf

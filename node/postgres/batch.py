@@ -1,7 +1,5 @@
 """Runs the ledger rules on one transaction's commands and reads. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What a node remembers outside the database: which ledger it serves, and how far it had got."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Timestamps that ignore a clock jump which the node and the database share (C3). No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Feeds queued commands and reads to the database, and tracks whether it is usable."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

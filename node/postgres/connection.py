@@ -1,7 +1,5 @@
 """Connection strings: validation, safe defaults, and errors that reveal no password."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

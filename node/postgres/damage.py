@@ -1,7 +1,5 @@
 """Finds and names the rows that the ledger rules cannot read. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final

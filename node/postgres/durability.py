@@ -1,7 +1,5 @@
 """Decides whether PostgreSQL's settings let a commit survive a failover. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The PostgreSQL engine's errors. Importable without psycopg."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from node.ledger.tables import Table

@@ -1,7 +1,5 @@
 """Implements the API server's `Engine` on PostgreSQL. Every node accepts payments."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection

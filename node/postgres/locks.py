@@ -4,8 +4,6 @@ A transaction takes its node's lock, then `LEDGER_LOCK`, then row locks in ascen
 are no deadlocks. Two names with the same hash only share a lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 from zlib import crc32

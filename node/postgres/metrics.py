@@ -1,7 +1,5 @@
 """The Prometheus metrics that only a node on PostgreSQL has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric

@@ -1,7 +1,5 @@
 """Moves a ledger between the engines, so that at most one of them can take payments."""
 
-from __future__ import annotations
-
 import secrets
 import tempfile
 from collections.abc import Mapping

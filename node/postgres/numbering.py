@@ -6,8 +6,6 @@ the sequence was last known to be safe. On any others, the first node to commit 
 that could have been drawn since the ledger's last timestamp, and all that it has seen itself.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Derives the typed columns of the `payments` table from a ledger record. No I/O."""
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime, timedelta
 from functools import lru_cache
 from typing import Final

@@ -1,7 +1,5 @@
 """What a transaction reads about the ledger's progress and the server's state. No I/O."""
 
-from __future__ import annotations
-
 from node.postgres.durability import ServerSettings
 from node.postgres.numbering import Marker, next_floor
 from node.timestamps import MAX_CLOCK_AHEAD_MS

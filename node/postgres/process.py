@@ -1,7 +1,5 @@
 """Starts and stops a node on PostgreSQL. It uses etcd only for revocations and events."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Final

@@ -4,8 +4,6 @@ Each page is a statement of its own. A long snapshot would delay the cleanup of 
 or be cancelled by a standby's replay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Sequence
 from typing import Final, LiteralString
 

@@ -1,7 +1,5 @@
 """Keeps decoded merchant registry shards between transactions. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from node.ledger.contracts import RegistryView

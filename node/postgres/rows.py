@@ -1,7 +1,5 @@
 """The rows of one transaction, held in memory while the ledger rules run. No I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reads one merchant's business day for the sales site, from a standby server if one is current."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 

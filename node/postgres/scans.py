@@ -1,7 +1,5 @@
 """Scans tables outside the payment transactions: for acquirer messages, and for the archiver."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

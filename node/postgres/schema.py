@@ -1,7 +1,5 @@
 """Creates and migrates the `kessai` schema, and checks its `meta` row."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress

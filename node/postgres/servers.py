@@ -4,8 +4,6 @@ libpq's `target_session_attrs` trusts a parameter that is sent at login, and a c
 repeats that parameter from before a promotion.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

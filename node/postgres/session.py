@@ -4,8 +4,6 @@ psycopg's cursors cancel the query when their task is cancelled, and a cancelled
 visible without waiting for the standbys. This class therefore uses psycopg's libpq wrapper.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

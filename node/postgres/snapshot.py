@@ -1,7 +1,5 @@
 """Reads the whole ledger from one consistent snapshot of a primary or a standby."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import count, islice

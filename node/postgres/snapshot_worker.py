@@ -1,7 +1,5 @@
 """Runs an audit or export in a child process, where it cannot delay payments or bloat the node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

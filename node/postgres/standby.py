@@ -1,7 +1,5 @@
 """Chooses the server for a report: a standby that is current, or else the primary."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

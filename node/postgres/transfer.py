@@ -1,7 +1,5 @@
 """Bulk-loads an embedded ledger into PostgreSQL."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

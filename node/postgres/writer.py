@@ -15,8 +15,6 @@ Reads, replays and rejections also update the node's `writer` row. That makes th
 the standbys, so a deposed primary cannot report state that only it holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass

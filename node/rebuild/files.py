@@ -4,8 +4,6 @@ disk/identity.json    the ids of the cluster and the disk, for when the database
 aside-N/damage.txt    marks files that an automatic rebuild archived, and gives the reason
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Decides whether a damaged replica may be rebuilt now. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -9,8 +9,6 @@ The lock has no lease, because its holder restarts during a rebuild and may cras
 | catching up | the node releases the lock; until then, the others see that it is in sync |
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -12,8 +12,6 @@ The suspicion timeout:
   each other indefinitely.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from coordinator.configuration import ReplicaId, is_takeover_quorum, takeover_size

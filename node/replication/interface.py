@@ -4,8 +4,6 @@ Inputs come from timers, peers, clients, storage and etcd. The driver performs t
 order given in `node/replication/__init__.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 

@@ -4,8 +4,6 @@
 membership change (T7, S1). The leader's own disk counts like any other (D4).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable
 

@@ -1,7 +1,5 @@
 """Hash-chained log entries and the in-memory tail of the log."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Final

@@ -16,8 +16,6 @@ After a takeover (S5):
   least one heartbeat interval to respond to Fence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Set
 
 import msgspec

@@ -4,8 +4,6 @@ A message's sender is not in the message but beside it, in `Received`. On the wi
 array: its tag, then its fields in order (node/transport/frames.py).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from node.replication.log import Count, Entry

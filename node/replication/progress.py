@@ -8,8 +8,6 @@ time that grows with the ledger. For such a peer, `log_keep_absent_s` starts whe
 connection.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from coordinator.configuration import ReplicaId

@@ -5,8 +5,6 @@ After a relapse, the leader defers the admission until the replica has been neit
 unresponsive for 2 s. Each further relapse doubles that time, up to 30 s.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Final

@@ -3,8 +3,6 @@
 The caller's duties are numbered in `node/replication/__init__.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from coordinator.configuration import ReplicaId, is_takeover_quorum

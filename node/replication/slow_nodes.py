@@ -10,8 +10,6 @@ these cases, the leader admits it without that delay:
 - The cluster cannot commit without a membership change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from typing import Final
 

@@ -4,8 +4,6 @@
 durable (D2, D3). Roles never send these messages in any other way.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 

@@ -4,8 +4,6 @@ It waits for a takeover quorum of promises, fetches missing entries from the mos
 and is then `ready` to lead. This module also has the receivers' side of Fence and Fetch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 import msgspec

@@ -12,8 +12,6 @@ The leader rejects a switchover, with the reason, in any of these cases:
 - A membership change or another transfer is in progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 
 import msgspec

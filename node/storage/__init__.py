@@ -17,8 +17,6 @@ copy, `faults` injects disk faults, and `audit_job` runs the full `audit` or the
 the free space.
 """
 
-from __future__ import annotations
-
 from node.storage.audit import AuditReport
 from node.storage.audit_job import AuditJob
 from node.storage.disk import Listener

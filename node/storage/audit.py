@@ -1,7 +1,5 @@
 """The full audit of one replica, and what the routine audit shares with it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ Only audits use this file. It is derived from the ledger: if it is missing, dama
 format, the next routine audit rebuilds it by reading every row.
 """
 
-from __future__ import annotations
-
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping

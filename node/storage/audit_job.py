@@ -5,8 +5,6 @@ its own read transaction. It sees the requested index because the store flushes 
 the job's view is open; log writes and payments continue meanwhile.
 """
 
-from __future__ import annotations
-
 import select
 import subprocess
 import threading

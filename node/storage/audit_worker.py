@@ -3,8 +3,6 @@
 Started by `audit_job`. It sends `WorkerMessage` lines, and exits when its input is closed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the payments that one stopped ledger has and another lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from functools import cached_property

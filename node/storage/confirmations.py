@@ -5,8 +5,6 @@ the last two, so one transaction's record is synced while the next one is commit
 only what is already on disk, and the writer waits for all records before it deletes a log's tail.
 """
 
-from __future__ import annotations
-
 import threading
 from abc import ABC, abstractmethod
 from collections import deque

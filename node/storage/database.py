@@ -1,7 +1,5 @@
 """A replica's SQLite database and high-water record, and a pool of read connections."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

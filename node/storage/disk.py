@@ -1,7 +1,5 @@
 """What the store's write ordering needs of a disk, and what it reports to its owner."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path

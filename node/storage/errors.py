@@ -1,7 +1,5 @@
 """Storage errors and disk space checks."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

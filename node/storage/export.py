@@ -42,8 +42,6 @@ numbers of `proto/settlement.proto` (CLOSE is type 20; 30 and above are the serv
 Fields and kinds may be added: ignore unknown ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ A SQLite VFS that passes everything to the real one, but first looks at a small 
 where a fault file is configured: every read and write then goes through Python, which is slow.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

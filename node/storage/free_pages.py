@@ -10,8 +10,6 @@ No checkpoint changes the file until the view closes, so a page that the writer 
 only in the write-ahead log.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import tempfile

@@ -9,8 +9,6 @@ the format of the database's page checksums. Releases without page checksums ign
 invalidate it with their first write, which precedes any write of theirs to the database.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

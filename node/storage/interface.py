@@ -1,7 +1,5 @@
 """The storage interface of a replica, shared by the SQLite store and the simulator."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from concurrent.futures import Future

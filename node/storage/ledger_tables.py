@@ -4,8 +4,6 @@ Every statement releases the GIL, and reacquiring it from a busy event loop take
 statement. Reads therefore return many keys in one row, and writes are batched.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ Entries are applied here, on the caller's thread, so that no receipt waits for t
 changes then go to the writer, which flushes them later. A row stays here until that has happened.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager

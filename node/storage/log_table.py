@@ -1,7 +1,5 @@
 """Appends, truncates, prunes and reads log entries in SQLite."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from typing import Final

@@ -5,8 +5,6 @@ do not update the checksums, but they also drop the high-water record's checksum
 upgrade rewrites the database again.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Reads a stopped replica's ledger, and writes any ledger as a snapshot file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ SQLite's checksum VFS stores a checksum in the last eight bytes of each page of 
 reserves them, and verifies it on every read. It does not cover the write-ahead log: see `wal`.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

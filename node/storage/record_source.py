@@ -9,8 +9,6 @@ Two searches read far. An RRN that the ledger lacks costs about 200,000 records.
 a record in the period costs all records since its last one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import pairwise

@@ -11,8 +11,6 @@ A full read precedes serving only in these cases:
 - The database has at most 16 MiB.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -5,8 +5,6 @@ checkpoints the write-ahead log. Its pages are right, but nothing is trusted bef
 every other check: the high-water record, the hash chain, the rows, the index and the tallies.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing, suppress

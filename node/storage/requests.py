@@ -1,7 +1,5 @@
 """The requests that a store queues for its writer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from pathlib import Path

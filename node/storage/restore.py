@@ -4,8 +4,6 @@ A restored disk has epoch 0, because a new etcd counts revisions from 1, and a n
 that no replica of the old cluster can join. `coordinator.bootstrap` accepts identical ones.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

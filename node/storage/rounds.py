@@ -8,8 +8,6 @@ follows the commit of all that was taken from the queue, so the ledger on disk i
 log on disk, however far the ledger in memory is.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable

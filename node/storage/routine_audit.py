@@ -5,8 +5,6 @@ pruned. Replicas are compared by the tallies that every flush maintains. The wri
 does no work for this audit. After a deletion, the audit starts from nothing and reads every row.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Collection, Iterator

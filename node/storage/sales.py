@@ -6,8 +6,6 @@ each requested day once: any record of a terminal may belong to another merchant
 The scan runs in slices, so that it neither blocks other reads nor pins the write-ahead log.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ because terminals' keys are scattered and rows kept in key order would dirty a w
 (measured: less than half the processor time and half the bytes). `meta` is one row of JSON.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator

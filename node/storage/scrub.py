@@ -13,8 +13,6 @@
 Both scans begin when the node starts, or after a pause if the start itself read everything.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from abc import ABC, abstractmethod

@@ -13,8 +13,6 @@ another terminal sent it, all records between the two are read. For an RRN that 
 turned into a number, the records around each RRN that it may stand for are read.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Snapshots (M4): views of the ledger, and files that are sent, checked and installed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

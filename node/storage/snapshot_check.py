@@ -7,8 +7,6 @@ A damaged snapshot is deleted and made again. If the second is damaged too, the 
 ledger itself, and halts only if that is damaged. Otherwise the snapshot is requested again later.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from contextlib import closing, suppress

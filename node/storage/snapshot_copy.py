@@ -5,8 +5,6 @@ short views. Rows keep their rowid. Each view therefore first deletes or replace
 that have changed since the previous one, and the snapshot has the last view's index.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Accounts for the disk space of a store's temporary snapshot files, and frees it."""
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

@@ -3,8 +3,6 @@
 It sends its parent any damage, and exits when its input is closed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 Free space means the same everywhere: what the file system has available, as `df` shows it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

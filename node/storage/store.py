@@ -1,7 +1,5 @@
 """The store in a data folder: SQLite, two threads that write, and a pool of readers."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Merges queued writes into one storage transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

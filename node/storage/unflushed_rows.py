@@ -1,7 +1,5 @@
 """The changed ledger rows that the writer has yet to flush, in generations."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -16,8 +16,6 @@ If only sales pages delay an overdue flush, another replica serves the next page
 crashes with rows in memory applies their log entries again when it starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 

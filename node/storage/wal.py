@@ -5,8 +5,6 @@ everything from the first mismatch on. At any other time it serves a damaged fra
 copies it into the database under a new, valid page checksum.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from typing import Final

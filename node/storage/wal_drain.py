@@ -1,7 +1,5 @@
 """Checkpoints the write-ahead log that grew during a view, without blocking the writer."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import closing

@@ -3,8 +3,6 @@
 The child answers on a pipe of its own, because anything in its interpreter may print.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -6,8 +6,6 @@ the end of a message, but rejects an unknown tag. A new message must therefore b
 handshake, and any other change needs a higher `WIRE_FORMAT`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, cast
 
 import msgspec

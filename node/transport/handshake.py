@@ -5,8 +5,6 @@ duplicate gets the reason on every attempt; logging is rate-limited. Rejecting a
 because the protocol tolerates message loss.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable, Mapping
 from typing import Annotated, Final

@@ -4,8 +4,6 @@ Loss comes from the kernel's retransmission counters, and delay is the fastest o
 busy process slows its replies, but changes neither. Times are milliseconds.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

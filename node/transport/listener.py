@@ -1,7 +1,5 @@
 """The replication port: validates each peer, then delivers its messages in batches."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence

@@ -7,8 +7,6 @@ A path's cost is its slowest recent round trip, or the age of its outstanding pi
 shows as TCP retransmission delays of 200 ms or more.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Remembers which peers the replication port is rejecting, for the node's status."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ downloads can resume. `Storage.check_snapshot` verifies the result. To protect p
 serves one peer at a time, limits its rate and reads files off the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection

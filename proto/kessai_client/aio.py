@@ -1,7 +1,5 @@
 """The asyncio client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress

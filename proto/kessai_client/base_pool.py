@@ -15,8 +15,6 @@ A failed connection is tried again after 0.1 s, and then every 0.2 s, with 20% o
 are dropped, Linux's `TCP_USER_TIMEOUT` makes a new SYN leave at least once a second.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import threading

@@ -3,8 +3,6 @@
 The drivers (threads, gevent, asyncio, the simulator) only send and sleep, so they all behave alike.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Container
 from dataclasses import dataclass, replace

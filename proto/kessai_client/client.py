@@ -1,7 +1,5 @@
 """The blocking client, and the payment methods that it shares with the asyncio client."""
 
-from __future__ import annotations
-
 import datetime
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """A client's view of its cluster: where to send calls, and the reads that need no journal."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import math

@@ -1,7 +1,5 @@
 """What every client class shares: its arguments, its preconditions, and running operations."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

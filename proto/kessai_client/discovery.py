@@ -5,8 +5,6 @@ tunnel. Behind the latter, the listed addresses may be unreachable or lead to an
 they are used only after one of them has identified itself as part of the same cluster.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Generator
 from dataclasses import replace

@@ -9,8 +9,6 @@ no leader for twice `suspect_ms`, the client also tries the other nodes in turn.
 continues across calls, so it works with a short deadline too.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field

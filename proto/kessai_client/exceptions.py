@@ -1,7 +1,5 @@
 """The client's exceptions. Only `OutcomeUnknownError` means that money may have moved."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

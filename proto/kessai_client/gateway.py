@@ -3,8 +3,6 @@
 Build each request with `new_transaction` or `new_daily_close`, and store it before sending it.
 """
 
-from __future__ import annotations
-
 from kessai_client import stateless
 from kessai_client.connection import AsyncConnection, BlockingConnection
 from kessai_client.request import Request, Total

@@ -25,8 +25,6 @@ payment may be late only because of its acquirer, so while its node answers othe
 is compared with the process's other card payments.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container
 from typing import Final

@@ -1,7 +1,5 @@
 """Detects an environment that has both distributions, which installers do not report."""
 
-from __future__ import annotations
-
 import os
 import warnings
 from typing import Final

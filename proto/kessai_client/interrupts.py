@@ -8,8 +8,6 @@ Deferring the signals instead would replace the application's handlers, and thos
 installs from C cannot be put back.
 """
 
-from __future__ import annotations
-
 import _thread
 import contextvars
 import os

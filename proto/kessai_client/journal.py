@@ -8,8 +8,6 @@ A full file is archived as PATH.1, PATH.2 and so on. Its successor starts with a
 pending and recent requests, which bounds memory use and the time to open the journal.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

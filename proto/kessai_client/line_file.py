@@ -1,7 +1,5 @@
 """Append-only files of lines that tolerate torn writes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

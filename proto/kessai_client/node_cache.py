@@ -4,8 +4,6 @@ It is only a hint: a file that cannot be read or written is reported and otherwi
 uses it only if its addresses are unchanged, and the nodes report the same cluster ID.
 """
 
-from __future__ import annotations
-
 import logging
 import uuid
 from contextlib import suppress

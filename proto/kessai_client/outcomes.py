@@ -4,8 +4,6 @@
 or an exception, and the command line turns it into a slip and an exit status.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 

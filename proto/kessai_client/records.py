@@ -4,8 +4,6 @@
 Records form no cycles, so the garbage collector need not track them.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -1,7 +1,5 @@
 """Requests, their idempotency keys and business dates (取引日, as YYYYMMDD integers)."""
 
-from __future__ import annotations
-
 import datetime
 import enum
 from typing import Final

@@ -1,7 +1,5 @@
 """The values that the client returns."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ The driver follows each `Send` with one of `Responded`, `Refused` or `AttemptFai
 same idempotency key, until the driver sends `GiveUp`. It does so at once for an archived date.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

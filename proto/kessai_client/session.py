@@ -4,8 +4,6 @@ Each operation is a generator that yields the calls it needs and returns its `Ou
 runs each call to completion before it advances the generator, which may block on the journal.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import secrets

@@ -1,7 +1,5 @@
 """The stages of a request that a node reports in a response's trailer (docs/latency.md)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Final

@@ -4,8 +4,6 @@ The cluster's idempotency key does the work of the journal. What the client cann
 request was sent before, so the caller says that: `send` the first time, and `resume` afterwards.
 """
 
-from __future__ import annotations
-
 import datetime
 import logging
 from collections.abc import Iterable

@@ -4,8 +4,6 @@
 library, because a user's project may have a package of its own that is called `loadtest`.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The optional keyword arguments of a transaction."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Mapping
 from typing import TypedDict

@@ -3,8 +3,6 @@
 The blocking driver also runs under gevent, once gRPC's gevent support is initialised.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import queue

@@ -1,7 +1,5 @@
 """Applies the server's validation before journaling, so that no card number reaches the disk."""
 
-from __future__ import annotations
-
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Converts requests to protobuf, and responses and gRPC errors to retry events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path

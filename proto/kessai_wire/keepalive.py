@@ -1,7 +1,5 @@
 """The gRPC options that end a connection whose peer no longer responds."""
 
-from __future__ import annotations
-
 
 def keepalive_options(interval_ms: int, timeout_ms: int) -> tuple[tuple[str, int], ...]:
     """Return the options that ping after `interval_ms` of silence, and wait `timeout_ms`.

@@ -1,7 +1,5 @@
 """The format of idempotency keys."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kessai_wire.values import Type

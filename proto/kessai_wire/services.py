@@ -1,7 +1,5 @@
 """The transaction types and amounts that each service accepts."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kessai_wire.values import Service, Type

@@ -1,7 +1,5 @@
 """Stateless validation of request fields, applied by clients and again by nodes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from datetime import date

@@ -3,8 +3,6 @@
 Log entries and ledger rows store these numbers and field orders, so neither may change.
 """
 
-from __future__ import annotations
-
 import datetime
 import enum
 from typing import Final

@@ -1,7 +1,5 @@
 """The client's retry rules for each kind of response, and for timeouts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Fixtures for node sessions on a real etcd. Each test uses its own cluster name."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets

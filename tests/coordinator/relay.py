@@ -1,7 +1,5 @@
 """A TCP proxy for an etcd member that can drop responses or delay requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Self

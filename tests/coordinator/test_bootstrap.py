@@ -1,7 +1,5 @@
 """Bootstrap (E1) creates the initial configuration once all nodes are registered and empty."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The configuration record and its arithmetic (docs/protocol.md, "Words")."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

@@ -1,7 +1,5 @@
 """The event log in etcd: ordered, bounded in size, and never blocking its writers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The keys and records under /kessai/<cluster>/."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.records import (

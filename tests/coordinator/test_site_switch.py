@@ -1,7 +1,5 @@
 """Planning and committing a site switchover (E5) or a forced failover (X4)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Scriptable fake control services: replicas to audit, and two sites to switch between."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import threading

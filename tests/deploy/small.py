@@ -1,7 +1,5 @@
 """Topologies of one and two sites on free ports, and clusters of stub programs."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ It leads if its name is the first of the cluster's, so that a cluster of it beco
 `refuse` in its data folder makes it end at once.
 """
 
-from __future__ import annotations
-
 import sys
 from concurrent import futures
 from pathlib import Path

@@ -4,8 +4,6 @@ For a longer run: `KESSAI_BIT_ROT_TRIALS=500 pytest -m soak -s tests/deploy/test
 Trial N draws its node and its bit from seed N; `KESSAI_BIT_ROT_SEED` is the first N.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import random

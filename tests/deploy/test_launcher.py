@@ -3,8 +3,6 @@
 A stand-in for Python on PATH writes down how it was called, so that no test needs the network.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Real programs through an upgrade, with a full disk, without etcd, and with a wrong clock."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Real clusters issue no reference number twice through forced failovers and restores."""
 
-from __future__ import annotations
-
 import shutil
 from itertools import count
 

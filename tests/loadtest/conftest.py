@@ -1,7 +1,5 @@
 """Fixtures: a fake settlement API, a CLI harness for it, and a sample drill's evidence."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 It keeps no accounts and approves nearly everything, because it exists to test clients.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent import futures

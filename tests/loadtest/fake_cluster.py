@@ -1,7 +1,5 @@
 """A fake two-site cluster with scripted statuses, recorded operations and a virtual clock."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Any

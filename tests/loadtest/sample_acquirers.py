@@ -1,7 +1,5 @@
 """Generates valid evidence of a cluster with an acquirer, from the real ledger and test books."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from pathlib import Path

@@ -4,8 +4,6 @@ The drill lasts twenty seconds. Histories and events count from 0, and node logs
 The leader a1 is killed at 8.0 s, a2 settles from 9.2 s on, and a1 is back at 12.0 s.
 """
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from pathlib import Path

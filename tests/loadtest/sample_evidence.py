@@ -4,8 +4,6 @@ There is no network and no replication, so any checker finding on the unmodified
 false positive, and any defect that a test inserts must be detected.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass

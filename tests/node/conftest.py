@@ -1,7 +1,5 @@
 """A test need not close the stores that it opens."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

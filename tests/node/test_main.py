@@ -1,7 +1,5 @@
 """Node startup: file limits, listening addresses, signals and liveness reports."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import socket

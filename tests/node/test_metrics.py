@@ -1,7 +1,5 @@
 """A node's Prometheus metrics, and access to them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Building a node's parts from its settings, and the handover at shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Configures this host, and manages the processes and data of its Kessai cluster."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Applies a host's archive from a bundle to /etc/kessai."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import tarfile

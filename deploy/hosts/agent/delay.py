@@ -4,8 +4,6 @@ An nftables egress rule diverts the packets to a veth pair. A transient systemd 
 (`delay_forwarder.py`) resends them later, and removes the rules whenever it ends.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Resends the packets that `delay.py` diverts. Its arguments: LINK INTERFACE MILLISECONDS."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Injects a drill's faults on this host. Each one is repaired by a timer that is set first."""
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import sys

@@ -1,7 +1,5 @@
 """Records injected faults and their repairs in the host's system log, for `kessai incident`."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import syslog

@@ -1,7 +1,5 @@
 """Validates a drill's packet filter rules, and renders them for nftables."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 from collections.abc import Collection, Iterator, Sequence

@@ -3,8 +3,6 @@
 The host's own clock and disks are never touched.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The layout of an installed host, and access to its systemd."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """Applies the rules of a `TableMapping` to the header and rows of one table."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress

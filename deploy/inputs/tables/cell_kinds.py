@@ -1,7 +1,5 @@
 """Tells whether a row looks like a table's data, without parsing it."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Rows of a CSV file by column, so that a check or a parser runs once for each distinct value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

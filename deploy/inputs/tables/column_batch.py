@@ -1,7 +1,5 @@
 """Some data rows of a table by column, as the checks of whole columns take them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

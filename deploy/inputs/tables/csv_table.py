@@ -1,7 +1,5 @@
 """Streams the rows of a table as spreadsheets save it: as CSV or as a workbook (docs/input.md)."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

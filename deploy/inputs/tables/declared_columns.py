@@ -1,7 +1,5 @@
 """Checks each row against the `expect` and `same` rules of a mapping."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

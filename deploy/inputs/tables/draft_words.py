@@ -4,8 +4,6 @@ A heading that `is_descriptive` does not know only leaves a column for the user 
 patterns for headings apply to their folded form.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

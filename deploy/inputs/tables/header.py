@@ -1,7 +1,5 @@
 """Finds a table's header row and matches its headings to columns."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import unicodedata

@@ -4,8 +4,6 @@ A rule is `KEY=VALUE` on the command line, and the same dotted key in a TOML fil
 `applied_mapping` applies the rules to a table.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

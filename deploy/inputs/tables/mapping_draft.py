@@ -1,7 +1,5 @@
 """Drafts a commented mapping file that has a line for each column and sheet of a table."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import textwrap

@@ -3,8 +3,6 @@
 Digits are never rounded away. `units` decides what the additions mean in each column.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import re

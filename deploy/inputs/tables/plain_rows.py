@@ -4,8 +4,6 @@ A row is plain if it is certainly data, and causes no warning and no error. Noth
 what any other row means, so a test may reject too many rows, but never too few.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ for a reason: it is constant, repeats another column, holds ids or times, or has
 merely describes a row. Any other column is left for the user to decide.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Splits a CSV file into records. `workbook` does the same for a worksheet."""
 
-from __future__ import annotations
-
 import csv
 import io
 import itertools

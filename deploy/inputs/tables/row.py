@@ -1,7 +1,5 @@
 """A row of a table, which names its file and line in errors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Decides which of the records below a header are not data, and why."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final

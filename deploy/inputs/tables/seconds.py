@@ -1,7 +1,5 @@
 """Takes the seconds out of a time, so that a parser need only run once for each minute."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

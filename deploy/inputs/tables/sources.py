@@ -1,7 +1,5 @@
 """Opens a file as a table: finds its header, chooses its sheets, and accounts for the others."""
 
-from __future__ import annotations
-
 import re
 import stat
 from collections.abc import Iterator, Sequence

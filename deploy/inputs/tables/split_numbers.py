@@ -1,7 +1,5 @@
 """Finds numbers such as `12,800` that an unquoted comma has split across two CSV cells."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple

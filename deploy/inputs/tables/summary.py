@@ -1,7 +1,5 @@
 """What a reader understood of a table, for `kessai validate` and the commands that use the file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import ClassVar, Final

@@ -1,7 +1,5 @@
 """Recognises the labels of total rows. A label alone does not make a row a total."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A unit that the column knows is applied. Any other is refused, with the rule that settles it.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Any such column may say that a row is a refund, was declined or is in another currency.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shlex

@@ -4,8 +4,6 @@ A reader adapts a column with `dataclasses.replace`, for example to require it. 
 at the end of the `fallbacks`, so that it never outranks one that a release has read.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Streams the sheets of an Excel workbook as records of text."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Streams the XML parts of an .xlsx file, within limits on size and memory (docs/input.md)."""
 
-from __future__ import annotations
-
 import codecs
 import posixpath
 import re

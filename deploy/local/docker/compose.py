@@ -1,7 +1,5 @@
 """Generates the Compose file that `kessai compose` prints, as JSON (a subset of YAML)."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex

@@ -5,8 +5,6 @@ separate network namespace, so the host's network is untouched. It stops when no
 container uses it; one left by a killed command is stopped by the next.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Builds the container image for nodes, coordinators and etcd. No registry is required."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -5,8 +5,6 @@ stdin, then drains its queue. nftables redirects packets to a veth pair that thi
 They are resent with a mark that exempts them from the redirect.
 """
 
-from __future__ import annotations
-
 import select
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Computes a topology's virtual network: hosts, links, addresses and routes."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 They disappear with their last process. Root is not needed if user namespaces are allowed.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Builds a virtual network with iproute2, and injects faults into it with nftables."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

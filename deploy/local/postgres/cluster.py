@@ -1,7 +1,5 @@
 """Local clusters of the PostgreSQL engine: on the user's database, or with their own Patroni."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

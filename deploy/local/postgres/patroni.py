@@ -1,7 +1,5 @@
 """Installs Patroni into its own directory, and generates its configuration."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 import tempfile

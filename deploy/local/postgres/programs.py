@@ -1,7 +1,5 @@
 """Locates or downloads PostgreSQL, and builds the command lines that run it."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

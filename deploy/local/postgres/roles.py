@@ -1,7 +1,5 @@
 """Describes a Patroni cluster in the terms that drills use for both engines."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from deploy.clusters.cluster_status import Statuses

@@ -1,7 +1,5 @@
 """One member of a local Patroni cluster: Patroni and the PostgreSQL server that it manages."""
 
-from __future__ import annotations
-
 import signal
 import tempfile
 from contextlib import suppress

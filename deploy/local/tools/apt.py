@@ -4,8 +4,6 @@ The launcher runs `python -m deploy.local.tools.apt DIRECTORY PACKAGE...` before
 environment, so this module needs only the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

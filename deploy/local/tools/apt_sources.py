@@ -3,8 +3,6 @@
 The options say whose signature apt accepts, and `apt-get indextargets` does not print them.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final, NamedTuple

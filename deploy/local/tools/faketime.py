@@ -4,8 +4,6 @@ The monotonic clock, and therefore every timeout, is unaffected. Under libfaketi
 uses several times more CPU, and Debian 12's version breaks Python's `time.sleep`.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

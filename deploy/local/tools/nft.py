@@ -1,7 +1,5 @@
 """Locates or downloads `nft`, which network faults use to drop packets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

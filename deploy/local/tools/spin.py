@@ -1,7 +1,5 @@
 """Locates or downloads the Spin model checker."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

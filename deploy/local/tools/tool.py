@@ -1,7 +1,5 @@
 """Finds external programs and libraries on this machine, or downloads them with apt."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Installs packages from deploy/requirements.lock for another machine's Python."""
 
-from __future__ import annotations
-
 import operator
 import platform
 import re

@@ -1,7 +1,5 @@
 """Delivers one message by SMTP, through a fax gateway or to a webhook."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Derives the events to broadcast from the history of the service windows. No I/O."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Reads the events that are new to an outbox, and their recipients, from the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A notice for one contact, and its text."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Messages and cursor are written in one transaction. A power loss can undo the la
 the sender then derives or delivers the same messages again, under the same ids.
 """
 
-from __future__ import annotations
-
 import enum
 import fcntl
 import json

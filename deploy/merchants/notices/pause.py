@@ -1,7 +1,5 @@
 """One backoff for a whole channel, while its relay or proxy fails. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from deploy.merchants.notices.replies import Failure

@@ -1,7 +1,5 @@
 """Decides what a mail relay's or webhook's error reply means for delivery. No I/O."""
 
-from __future__ import annotations
-
 import enum
 import re
 from contextlib import suppress

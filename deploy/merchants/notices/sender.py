@@ -1,7 +1,5 @@
 """The sender: fills the outbox from the cluster, and delivers what is due."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The sender's settings file. Secrets come from the environment."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Webhook signatures in the Standard Webhooks format, with a secret per merchant."""
 
-from __future__ import annotations
-
 import hmac
 from base64 import b64decode, b64encode
 from typing import Final

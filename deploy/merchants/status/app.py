@@ -1,7 +1,5 @@
 """Serves the status page from memory, so that visitors cause no load on the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Polls the cluster for the status page, and keeps the last result on disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Computes what the status page shows from a snapshot and the time. No I/O."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import asdict, dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The alarms of a replica that is catching up, but may never finish."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from deploy.clusters.cluster_status import ClusterStatus

@@ -1,7 +1,5 @@
 """Groups alarms under their causes, by their types and by the processes that they concern."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Alarms about the nodes' wall clocks and the ledger's time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from statistics import median_low
 from typing import Final

@@ -1,7 +1,5 @@
 """Derives alarms from a cluster's status, most urgent first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import takewhile

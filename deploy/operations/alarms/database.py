@@ -1,7 +1,5 @@
 """The alarms of the PostgreSQL engine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from textwrap import shorten
 from typing import Final

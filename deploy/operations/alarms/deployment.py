@@ -3,8 +3,6 @@
 They cover the caller's files, disk space, stray nodes, unfinished changes, backups and retention.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final

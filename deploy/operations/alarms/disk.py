@@ -1,7 +1,5 @@
 """The alarms of full disks, of too little space for a rebuild, and of missing ballast files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

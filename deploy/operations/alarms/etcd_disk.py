@@ -1,7 +1,5 @@
 """The alarm for an etcd member with a slow disk."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from deploy.clusters.cluster_status import ClusterStatus

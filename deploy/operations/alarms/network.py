@@ -1,7 +1,5 @@
 """The alarms for faults of the network, as opposed to those of the processes that it connects."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from itertools import combinations

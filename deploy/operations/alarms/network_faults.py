@@ -3,8 +3,6 @@
 Only connections between nodes that respond are evidence, so a stopped node blames no link.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The alarms of a cluster that would not survive one more failure, from its outlook."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The alarms of retention: it does not run, or old records cannot leave the ledger."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from deploy.clusters.cluster_status import ClusterStatus

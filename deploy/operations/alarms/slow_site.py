@@ -1,7 +1,5 @@
 """The alarm for a site whose disks are much slower than the other site's (H4)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from deploy.clusters.cluster_status import ClusterStatus

@@ -1,7 +1,5 @@
 """An alarm, and the kinds of alarm with their severities and runbooks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 

@@ -4,8 +4,6 @@ The ways are tried from the cheapest, in the order of `Recovery`. Quorums and vo
 the functions that the nodes and coordinators use.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import permutations

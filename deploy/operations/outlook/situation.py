@@ -1,7 +1,5 @@
 """The parts of a cluster that work, as far as its recovery from a failure depends on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field, replace
 from functools import cached_property

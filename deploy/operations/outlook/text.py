@@ -1,7 +1,5 @@
 """Words an outlook for `kessai status` and the console."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -4,8 +4,6 @@ The leader alone changes the in-sync sets, by evicting stopped nodes and admitti
 caught up. A plan therefore cannot lose a payment; its order is what keeps the cluster available.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from enum import StrEnum
 from typing import Final, Literal

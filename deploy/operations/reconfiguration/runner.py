@@ -1,7 +1,5 @@
 """Plans a membership change, and runs it with its progress recorded in etcd."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs single steps of a plan against any kind of cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`kessai bench audit`: routine audit time against ledger size."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from functools import partial

@@ -1,7 +1,5 @@
 """`kessai bench backup`: backup and restore against ledger size, and the cost in throughput."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """`kessai bench fleet`: the return of many terminals after a failover."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from functools import partial

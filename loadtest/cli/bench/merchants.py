@@ -1,7 +1,5 @@
 """`kessai bench merchants`: the cost of the merchant registry to payments."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """`kessai bench system`: what one process of `load --system` can send, beside Locust and k6."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """`kessai bench reconcile`: the cost of a reconciliation against ledger size."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

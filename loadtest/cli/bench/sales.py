@@ -1,7 +1,5 @@
 """`kessai bench sales`: the sales site's latency by ledger size, and its cost to payments."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import partial
 from statistics import median

@@ -1,7 +1,5 @@
 """`kessai bench verdict`: the time and memory of a load test's verdict against its length."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator, Sequence

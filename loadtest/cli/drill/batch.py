@@ -4,8 +4,6 @@ A drill on a temporary cluster gets its own `kessai drill run` process, because 
 entered network namespaces or a private Docker engine cannot leave them.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`kessai capacity`: the drill `capacity`, with the user's peak, server size and limits."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

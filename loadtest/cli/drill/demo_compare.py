@@ -1,7 +1,5 @@
 """`kessai demo --compare`: the old and the new system each lose a server, a switch and a site."""
 
-from __future__ import annotations
-
 import datetime
 import shlex
 import sys

@@ -4,8 +4,6 @@ It starts the cluster, the console and the load, and then reports each change of
 Ctrl-C, or the time limit, repairs the cluster. The rest is `kessai load --verify` and its report.
 """
 
-from __future__ import annotations
-
 import datetime
 import math
 import time

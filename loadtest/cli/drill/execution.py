@@ -1,7 +1,5 @@
 """Runs one drill for a command, and prints its progress and result."""
 
-from __future__ import annotations
-
 import shlex
 import statistics
 import sys

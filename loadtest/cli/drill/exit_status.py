@@ -1,7 +1,5 @@
 """The exit status of the commands that run drills."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

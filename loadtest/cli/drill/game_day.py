@@ -1,7 +1,5 @@
 """`kessai drill random`: generate a game day from a seed, save it and run it."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

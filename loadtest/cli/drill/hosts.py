@@ -1,7 +1,5 @@
 """`kessai drill run --on ssh` and `kessai drill stop`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import asdict

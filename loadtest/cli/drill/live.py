@@ -1,7 +1,5 @@
 """What drills have in common if their target keeps running: hosts, or a user's own system."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields

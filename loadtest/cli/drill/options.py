@@ -1,7 +1,5 @@
 """Options shared by the commands that run drills or write reports."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any, Final

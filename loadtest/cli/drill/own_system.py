@@ -1,7 +1,5 @@
 """`kessai drill run --system`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial

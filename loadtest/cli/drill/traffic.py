@@ -1,7 +1,5 @@
 """The traffic options of `kessai drill run` and `kessai capacity`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The options, output and exit status of `kessai validate`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The first rows of a valid table as its reader understands them, for `kessai validate`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Detects the kind of an input file."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Reads each kind of input file, and summarises what it holds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final

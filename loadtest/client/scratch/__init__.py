@@ -5,8 +5,6 @@ Figures and checkers are written once, against `Scratch`. This one keeps its row
 must be one that msgspec can decode.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any, Final
 

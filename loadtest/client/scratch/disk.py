@@ -5,8 +5,6 @@ grows with the square root of the input: 36,000 rows are held of ten million.
 The files have no names, so none is left behind however the process ends.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import shutil

@@ -1,7 +1,5 @@
 """A sequence whose rows stay in a file, and are decoded one block at a time."""
 
-from __future__ import annotations
-
 import operator
 import os
 import weakref

@@ -1,7 +1,5 @@
 """Makes earlier releases' module names importable, without files in the current packages."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from importlib.machinery import ModuleSpec

@@ -1,7 +1,5 @@
 """The first release's `loadtest.checkers.finding` and `loadtest.checkers.panel`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

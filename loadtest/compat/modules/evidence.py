@@ -1,7 +1,5 @@
 """The first release's `loadtest.evidence`. The structs describe that release's files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

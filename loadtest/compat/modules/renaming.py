@@ -1,7 +1,5 @@
 """Builds adapters that accept the released names of arguments, attributes and methods."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect

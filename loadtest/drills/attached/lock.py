@@ -4,8 +4,6 @@ The lease covers the whole drill and is never renewed: a drill may take etcd dow
 outlast the faults of a drill that was killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import math

@@ -1,7 +1,5 @@
 """Checks that a drill may run on a user's cluster, and previews it. Nothing is changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final

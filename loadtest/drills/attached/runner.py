@@ -1,7 +1,5 @@
 """Runs or stops a drill on the user's hosts. The cluster is never started, stopped or cleared."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import Final

@@ -5,8 +5,6 @@ says little about its capacity. It must be saturated. A closed loop does that wi
 each of a number of terminals sends its next request when the last one is answered.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The conditions that abort a drill on a system that it did not start."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

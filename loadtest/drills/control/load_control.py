@@ -4,8 +4,6 @@ A rate of N is reached after two consecutive seconds with 95% of N, allowing for
 random arrivals, and a median latency of at most 1 s.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Injects faults and heals them in reverse order, even after an error."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """Scripted operators that follow the runbooks during a drill."""
 
-from __future__ import annotations
-
 import enum
 import time
 from collections.abc import Callable, Sequence

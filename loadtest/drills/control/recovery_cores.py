@@ -7,8 +7,6 @@ drill would report the machine's shortage as the repair's downtime.
 CPU affinity is used because any user can undo it, unlike a lower priority.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tells other processes whether a drill is still running, and at which step."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

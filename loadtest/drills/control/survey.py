@@ -1,7 +1,5 @@
 """Probes service availability with one payment for each of the seven services."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Sequence
 from pathlib import Path
 from typing import Final

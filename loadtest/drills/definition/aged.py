@@ -1,7 +1,5 @@
 """Checks that a drill can start from a preloaded ledger, and adapts its timeouts to that."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The drills and faults that the names of review scenarios and alarms stand for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Recognises the topologies on which the tighter time limits were measured."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from typing import Final

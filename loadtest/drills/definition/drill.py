@@ -7,8 +7,6 @@ thresholds = { max_downtime_ms = 1000, failed = 0 }
 ```
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path

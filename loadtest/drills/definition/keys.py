@@ -1,7 +1,5 @@
 """Checks of single keys in a drill file, beyond their types."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

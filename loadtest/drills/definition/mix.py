@@ -1,7 +1,5 @@
 """Reads the traffic mix that a drill file's `load` table holds or names."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

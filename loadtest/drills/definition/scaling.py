@@ -4,8 +4,6 @@ A failover's limits are multiplied by the largest ratio of a timeout to its defa
 a number of round trips. With a site of two nodes, the downtime limit also allows for an eviction.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import asdict, replace

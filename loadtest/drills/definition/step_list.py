@@ -1,7 +1,5 @@
 """Parses the list of steps in a drill file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The limits of a run: a drill file's `thresholds`, or the options of a load test."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Faults that drills can inject. Subclasses of `Fault` in this package are found automatically."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from collections.abc import Iterable, Mapping, Sequence

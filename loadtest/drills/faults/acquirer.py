@@ -1,7 +1,5 @@
 """Faults that change how a test acquirer behaves. `kill`, `stop` and `pause` work on one too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Annotated, Final, Literal
 

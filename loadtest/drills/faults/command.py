@@ -1,7 +1,5 @@
 """The fault of a user's own system."""
 
-from __future__ import annotations
-
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
 

@@ -1,7 +1,5 @@
 """Silent corruption of a node's stored data."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Final, Self

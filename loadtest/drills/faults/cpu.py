@@ -1,7 +1,5 @@
 """CPU starvation of nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Disk and clock faults."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from deploy.clusters.interface import Ability, Cluster

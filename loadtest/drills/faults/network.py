@@ -1,7 +1,5 @@
 """Network faults on links, switches and ports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Literal
 

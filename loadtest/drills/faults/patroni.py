@@ -1,7 +1,5 @@
 """Faults of a local Patroni cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from deploy.clusters import ClusterError

@@ -1,7 +1,5 @@
 """Planned operations under load. They are injected like faults but need no healing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Process faults on nodes, etcd members, coordinators, test acquirers or entire sites."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from deploy.clusters import ClusterError

@@ -1,7 +1,5 @@
 """Withholds a drill's steps, messages and evidence from a trainee until the drill ends."""
 
-from __future__ import annotations
-
 import datetime
 import tempfile
 from collections.abc import Iterator

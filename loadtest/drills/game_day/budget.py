@@ -19,8 +19,6 @@ On the PostgreSQL engine, the loss of a site never overlaps with the loss of a n
 the only remote synchronous standby.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Writes a generated drill as an ordinary drill file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ On the embedded engine, some rounds begin with a planned handover. Faults are he
 order. All replicas must then be in sync, every process in service, and throughput steady.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterator, Sequence

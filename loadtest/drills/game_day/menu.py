@@ -1,7 +1,5 @@
 """The faults that a game day chooses from, by what each may take away."""
 
-from __future__ import annotations
-
 import random
 from typing import Final
 

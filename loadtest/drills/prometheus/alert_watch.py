@@ -1,7 +1,5 @@
 """Reads the state of a cluster's Prometheus alerts, for the steps that wait for them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 

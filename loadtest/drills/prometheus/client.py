@@ -1,7 +1,5 @@
 """A drill file's `prometheus` table, and a client for Prometheus's HTTP API."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import math

@@ -1,7 +1,5 @@
 """Adds the alerts that Prometheus fired to an incident's timeline."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Final

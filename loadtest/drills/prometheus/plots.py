@@ -1,7 +1,5 @@
 """Reads the series that a drill's report shows beside its timeline."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Aborts a drill when a Prometheus query is out of bounds or has no data."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ Prometheus evaluates a query at every step from the latest samples, which may be
 in the query. A value is new once every series behind it has been scraped again.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The drill steps that require a Prometheus alert to fire and to clear."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What every drill step has: its base class, its context and its description."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Final, Protocol, Self

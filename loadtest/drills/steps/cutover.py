@@ -1,7 +1,5 @@
 """The drill step that rehearses a cutover."""
 
-from __future__ import annotations
-
 from deploy.clusters import ClusterError, ClusterNotReady
 from deploy.clusters.interface import Ability
 from loadtest.drills.steps.base import Step, StepContext

@@ -1,7 +1,5 @@
 """The drill steps that follow the runbook for the last site."""
 
-from __future__ import annotations
-
 from coordinator.configuration import SwitchRefused
 from deploy.clusters.interface import Ability
 from loadtest.drills.steps.base import Step, StepContext

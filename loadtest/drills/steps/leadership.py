@@ -1,7 +1,5 @@
 """The drill steps about who leads, and who must not."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.clusters.interface import SITE

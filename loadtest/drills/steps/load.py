@@ -1,7 +1,5 @@
 """The drill steps that wait under load, change it, or measure how much the cluster takes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated, Final

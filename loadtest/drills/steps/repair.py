@@ -1,7 +1,5 @@
 """The drill steps that undo faults, and wait for the processes to return."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.operations.reconfiguration.safety import ready

@@ -1,7 +1,5 @@
 """The drill steps that wait for replicas to reach a state."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

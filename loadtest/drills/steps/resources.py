@@ -1,7 +1,5 @@
 """The drill steps about the processor time and memory of a cluster's processes."""
 
-from __future__ import annotations
-
 import random
 from typing import Annotated, Final
 

@@ -1,7 +1,5 @@
 """The drill steps that check what terminals and operators see of the service."""
 
-from __future__ import annotations
-
 from deploy.operations.alarms import alarms
 from loadtest.drills.old_drill_files import alarm_contains
 from loadtest.drills.steps.base import Step, StepContext

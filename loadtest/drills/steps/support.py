@@ -1,7 +1,5 @@
 """Decides whether a topology can run a step of a drill."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from msgspec.structs import replace

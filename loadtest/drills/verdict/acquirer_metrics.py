@@ -1,7 +1,5 @@
 """A drill's metrics about acquirers, computed from its evidence (docs/evidence.md)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The verdict rows of a drill with acquirers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Says how many processes a load needs, when one generator was not enough."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Compares a load test with an earlier run of the same workload."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

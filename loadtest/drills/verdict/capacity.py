@@ -1,7 +1,5 @@
 """Judges the steps `carries`: what limited each saturated leader, and whether it held the peak."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

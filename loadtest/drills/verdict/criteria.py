@@ -1,7 +1,5 @@
 """What a load test must meet, beyond the limits that it shares with a drill."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

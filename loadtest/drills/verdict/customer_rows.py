@@ -1,7 +1,5 @@
 """The rows of a drill's verdict about the customers of a user's own system."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from loadtest.drills.verdict.checks import Measurements

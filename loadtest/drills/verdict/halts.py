@@ -4,8 +4,6 @@ Each fault says in `Fault.explains_halt` which halts it causes. Times are not co
 whose clock the drill has shifted.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

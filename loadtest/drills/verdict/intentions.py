@@ -3,8 +3,6 @@
 They are no errors. `loadtest.evidence.outcomes` knows those that the traffic itself asked for.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The verdict's rows about a preloaded ledger and the time until full redundancy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from loadtest.drills.verdict.rows import Row

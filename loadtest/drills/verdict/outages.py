@@ -1,7 +1,5 @@
 """Derives a drill's account of outages from its processes' logs and its injected faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Judges the steps of a ramp, and finds the highest rate that it sustained."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Measures whether a run reached its rate, and whether a replay was approved in full."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from itertools import groupby, pairwise

@@ -1,7 +1,5 @@
 """Writes and reads a run's evidence directory."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final

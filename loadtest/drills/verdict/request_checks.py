@@ -1,7 +1,5 @@
 """The checks on what terminals saw: approvals, rate, latency, downtime and errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Estimates how far chance alone can move a run's latency percentiles."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from operator import itemgetter

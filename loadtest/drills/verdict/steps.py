@@ -1,7 +1,5 @@
 """The steps of a run's verdict, and how long each usually takes."""
 
-from __future__ import annotations
-
 import enum
 from pathlib import Path
 

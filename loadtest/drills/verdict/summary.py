@@ -1,7 +1,5 @@
 """Summarises what happened during a drill."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -9,8 +9,6 @@ a refusal, so this filters the messages that its master handles:
 4. Once the run is full, each heartbeat of a waiting worker is answered with a refusal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sized
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The Locust master: starts the local workers, hands out the plan and writes the history."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """A Locust worker: fetches its part of the plan, and streams its history to the master."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

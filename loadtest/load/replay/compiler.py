@@ -3,8 +3,6 @@
 Sorting and id lookups use temporary SQLite tables, so memory does not grow with the file.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter, defaultdict

@@ -3,8 +3,6 @@
 The index is a file beside the script, so that the user's ids are never sent to workers.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Callable, Iterator

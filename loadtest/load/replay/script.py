@@ -1,7 +1,5 @@
 """A compiled replay: each terminal's scheduled requests, in a temporary SQLite file."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path

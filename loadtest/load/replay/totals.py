@@ -1,7 +1,5 @@
 """Tells a subtotal from a transaction when a row has both a time and a label such as `小計`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from deploy.inputs.tables import totals

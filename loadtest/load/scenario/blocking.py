@@ -1,7 +1,5 @@
 """Measures for how long a scenario holds up every terminal by waiting, as for a network call."""
 
-from __future__ import annotations
-
 import resource
 import time
 from collections.abc import Callable

@@ -12,8 +12,6 @@ Latency counts from the time at which the turn was due. The time that a task tak
 first request is left out, as it is under plain Locust, unless it waited for another's response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -5,8 +5,6 @@ function that it uses, or through a value that it leaves for such code. Names ar
 spelling alone, so a doubt counts as yes. So does any use of an unknown library.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import inspect

@@ -1,7 +1,5 @@
 """Collects the failures of a scenario, and finds the line of the user's code that caused each."""
 
-from __future__ import annotations
-
 import site
 import sysconfig
 import traceback

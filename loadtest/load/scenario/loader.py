@@ -9,8 +9,6 @@ The user's files run as they are written, and every clock is true. Loading a sce
 the process's directory, `sleep`, `threading`, `random` and SIGALRM.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

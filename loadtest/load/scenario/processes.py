@@ -5,8 +5,6 @@ because most of this code would run only after the load, or never. Code that can
 result gets only a warning.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import tokenize

@@ -3,8 +3,6 @@
 Import it only after Locust's patches are turned off. Every refusal is a `ScenarioError`.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable
 from types import ModuleType

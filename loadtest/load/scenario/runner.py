@@ -4,8 +4,6 @@ They behave as in a headless Locust without workers, except that the load plan s
 users. Import this module only after Locust's patches are turned off.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

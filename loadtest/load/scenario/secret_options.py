@@ -4,8 +4,6 @@ Only the process that runs the file knows which options it declares with `is_sec
 option is recorded, and that process hides the secret ones in the text of its failures.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterable, Iterator

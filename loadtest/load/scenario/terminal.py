@@ -1,7 +1,5 @@
 """Runs one Locust user of a scenario in a greenlet, which the event loop suspends and resumes."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import signal

@@ -5,8 +5,6 @@ Here threads stay real, and only identity and waiting change. Python builds its 
 semaphores, barriers, queues and futures on one kind of lock, so replacing that covers them all.
 """
 
-from __future__ import annotations
-
 import _thread
 import concurrent.futures.thread
 import math

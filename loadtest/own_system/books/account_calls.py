@@ -1,7 +1,5 @@
 """Calls a user's `open_account`, `balance` and `totals`, and checks what they return."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final

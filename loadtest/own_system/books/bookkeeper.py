@@ -4,8 +4,6 @@ Both may lag behind the charges. A reading therefore counts only once the next o
 and a wrong one only once it has stayed the same for the quiet period, and may not be late any more.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

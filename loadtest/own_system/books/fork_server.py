@@ -5,8 +5,6 @@ earlier one did. When its standard input closes, it kills the running child and 
 can outlive the client. Requests and answers are single lines.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

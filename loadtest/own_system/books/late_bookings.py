@@ -5,8 +5,6 @@ awaited for up to `recover_s`. A second charge may be just as late, and no list 
 its way. The lag that was measured here says how long to look for one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

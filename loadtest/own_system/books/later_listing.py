@@ -4,8 +4,6 @@ It sends the run's payments again only on request, and changes nothing in the ru
 result is sealed in a folder of its own, which names that evidence by the hash of its manifest.
 """
 
-from __future__ import annotations
-
 import datetime
 import shutil
 from collections.abc import Callable

@@ -5,8 +5,6 @@ the last second, of one kind of payment, or of one shard. So every payment from 
 the command until the end of the load is sent again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import math

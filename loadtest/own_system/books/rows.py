@@ -1,7 +1,5 @@
 """Reads the rows of a user's `charges` or `look_up`, and checks them."""
 
-from __future__ import annotations
-
 import numbers
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress

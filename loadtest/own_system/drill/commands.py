@@ -1,7 +1,5 @@
 """The user's commands during one drill: their checks, and what is said when one fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads a drill file for a user's own system, and refuses what needs a Kessai cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final

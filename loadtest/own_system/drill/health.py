@@ -3,8 +3,6 @@
 One run proves little: a check can be slow once, and a replica can look caught up for a moment.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable

@@ -5,8 +5,6 @@ repair. `active`, if there is one, takes its place during the fault, and must fa
 Commands without a repair are passed on to `Operations`.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator

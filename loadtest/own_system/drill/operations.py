@@ -5,8 +5,6 @@ failure to success, and the system is healthy. Half a cutover is worse than a wh
 interrupted drill lets a running `inject` finish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

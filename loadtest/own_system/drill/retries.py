@@ -1,7 +1,5 @@
 """The built-in drill `retries`, which provokes every situation and needs no fault."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Final

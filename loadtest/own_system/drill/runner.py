@@ -1,7 +1,5 @@
 """Runs a drill on a user's own system."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import Final, Self

@@ -1,7 +1,5 @@
 """Runs the shell commands of a user's fault."""
 
-from __future__ import annotations
-
 import math
 import os
 import select

@@ -3,8 +3,6 @@
 A limit that ends a drill before its own thresholds do would spend a failover without a verdict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

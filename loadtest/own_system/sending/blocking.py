@@ -5,8 +5,6 @@ thread sleeps, or if it computes for long. A step that only waited for a core do
 Nor does the garbage collector's work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Works out which methods and situations a run on a user's own system can use."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from deploy.inputs.values import InputError, did_you_mean

@@ -6,8 +6,6 @@ attributes for their own use. So an attribute that the class itself reads is lef
 `SystemFile.ignored` then says so.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import math

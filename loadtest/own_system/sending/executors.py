@@ -5,8 +5,6 @@ While work waits there for a thread, the system has not received it. That wait i
 of the system's latency, and two calls that only queue together have not raced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

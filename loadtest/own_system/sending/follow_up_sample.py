@@ -5,8 +5,6 @@ payments. So some payments are set aside when the operation begins, and are foll
 done. So are some new ones, for comparison. Only the kinds of request in the mix are sent.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time

@@ -5,8 +5,6 @@ The load collects garbage rarely, and `retries` drops hundreds of instances. So 
 soon as sockets pile up, and reports those that even a collection does not close.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -4,8 +4,6 @@ The text of the user's exceptions may hold a password. It goes only to standard 
 never part of the evidence. Messages that are passed on name the exception's type and line.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import os

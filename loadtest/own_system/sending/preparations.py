@@ -4,8 +4,6 @@ A payment is also sent again after the load, from another process, so the result
 file. It lies beside the log of the user's code and outside the evidence, as it may hold secrets.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Calls a user's `prepare` before a payment, and keeps that time out of the payment's latency."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict, deque

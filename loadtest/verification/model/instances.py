@@ -11,8 +11,6 @@ from changing the configuration. Comparing its revision during the election and 
 afterwards are therefore equivalent, and are one step in the model. The nodes do both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Runs Spin, which turns the model into a C program, so a C compiler (gcc) is needed, too."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

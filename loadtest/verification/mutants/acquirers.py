@@ -1,7 +1,5 @@
 """Mutants that break the rules for payments that an acquirer decides."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Final

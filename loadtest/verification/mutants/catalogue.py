@@ -1,7 +1,5 @@
 """The list of all mutants, with lookup by name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from loadtest.verification.mutants import (

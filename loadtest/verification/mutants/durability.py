@@ -1,7 +1,5 @@
 """Mutants that break the durability of promises, acknowledgements and the log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Mutants that stop a sufficient set of processes from serving in time (L1, L2)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 
 from coordinator.configuration import Configuration, ReplicaId, switch_refusal

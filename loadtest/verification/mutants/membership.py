@@ -4,8 +4,6 @@
 the leader still waits for the new set to catch up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Defines mutants and applies them by patching module and class attributes."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Usage: `python -m loadtest.verification.mutants.node SETTINGS.json --mutant NAME
 are passed to the node.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 

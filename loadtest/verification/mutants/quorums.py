@@ -1,7 +1,5 @@
 """Mutants that break the commit and takeover quorums."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Mutants that break the rules for deleting old records."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Searches for the first simulation seed that detects each mutant."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial

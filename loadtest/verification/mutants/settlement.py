@@ -4,8 +4,6 @@
 snapshot files.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

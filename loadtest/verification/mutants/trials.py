@@ -14,8 +14,6 @@ the leader fails before replicating, so that drill pauses the followers first. B
 fsyncs are left to the simulator, because a killed process keeps its unsynced writes.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence

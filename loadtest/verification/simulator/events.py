@@ -5,8 +5,6 @@ A randomly timed fault usually hits a cluster in steady state. Faults can theref
 recognised from a single step or event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import StrEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """Safety invariants within one replica (`check`) and across replicas (`InvariantChecker`)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from functools import lru_cache
 from typing import Protocol

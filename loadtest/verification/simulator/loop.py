@@ -7,8 +7,6 @@ event. Equal trace hashes confirm that.
 nothing further. A paused one runs its backlog in order when it resumes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import inspect

@@ -4,8 +4,6 @@ A host is a node, terminal, coordinator, operator or etcd. A link is one directi
 and can be cut independently.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ Some seeds also corrupt a disk, change `copies_min`, or make every clock jump. A
 replaces disks and corrects the ledger's time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -10,8 +10,6 @@ A run depends only on its seed, not on the number of worker processes.
 The time limit of the liveness phase is 15 s. A node whose readmission is deferred gets 50 s more.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 import traceback

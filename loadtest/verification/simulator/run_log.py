@@ -3,8 +3,6 @@
 Heartbeats, Appends, Acks and responses to terminals are omitted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

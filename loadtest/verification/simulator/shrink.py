@@ -1,7 +1,5 @@
 """Minimises a failing plan by delta debugging (Zeller and Hildebrandt 2002)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Assembles the hosts of one simulation and decides whether the cluster can recover."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """One admitted gRPC call: runs its handler, and is the context that the handler receives."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Delivers the events of a gRPC completion queue on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

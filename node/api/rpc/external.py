@@ -5,8 +5,6 @@ starts with `external:`, the core opens no socket. It creates a `TcpServerFdHand
 stores a pointer to it where the server's option of the same name points.
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket
 from typing import Any, Final

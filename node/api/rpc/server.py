@@ -1,7 +1,5 @@
 """Accepts calls as fast as they arrive, and starts them as the admission queue allows."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ only while its connection has too many calls allocated, and that limit is fixed 
 rejected calls allocated lowers the limit for exactly the connections that cause them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ The simulator's etcd executes the same transactions that a session sends. A requ
 response, never be executed, or be reported as unknown and executed much later.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

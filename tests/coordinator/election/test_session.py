@@ -1,7 +1,5 @@
 """Node sessions on a real etcd: elections, configuration changes and etcd faults."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The election state machine of one node: leader key and configuration changes (E2 to E5)."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.configuration import Configuration, ReplicaId

@@ -1,7 +1,5 @@
 """The etcd client, watch and lease against a real etcd with killed and paused members."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

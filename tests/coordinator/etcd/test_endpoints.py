@@ -1,7 +1,5 @@
 """Health checks and failover between etcd members (`MemberSelector`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

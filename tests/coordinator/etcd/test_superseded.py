@@ -1,7 +1,5 @@
 """A client that has the addresses of two etcds uses the one that has replaced the other (X7)."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 import pytest

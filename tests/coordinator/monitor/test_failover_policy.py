@@ -1,7 +1,5 @@
 """The failover policy's decision for each combination of coordinator reports."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Coordinators' reports and decisions in the simulator, and the coordinator process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

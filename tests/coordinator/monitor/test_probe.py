@@ -1,7 +1,5 @@
 """Classification of a node's responses to health probes, and hedging over network paths."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A coordinator's tracking of site downtime and of the age of other coordinators' reports."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.keyvalue import KeyValue

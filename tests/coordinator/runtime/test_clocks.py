@@ -1,7 +1,5 @@
 """The pause-aware clock and `wait_for_event`."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Process logs are bounded in size, and rotation loses no line."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

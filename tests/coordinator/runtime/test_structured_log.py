@@ -1,7 +1,5 @@
 """The structured process log never blocks or raises, and reports dropped lines."""
 
-from __future__ import annotations
-
 import errno
 import io
 import json

@@ -1,7 +1,5 @@
 """Mutual TLS: accepted peers, certificate renewal and revocation."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

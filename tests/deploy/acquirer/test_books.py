@@ -1,7 +1,5 @@
 """The test acquirer's decisions."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Real stores behind the real backup RPC, in this process, with a log that the test dictates."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

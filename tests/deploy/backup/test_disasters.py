@@ -1,7 +1,5 @@
 """Real clusters are backed up, destroyed and restored with the documented commands."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -3,8 +3,6 @@
 The fixture has a snapshot with one sale, three log segments with one each, and one revocation.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import suppress

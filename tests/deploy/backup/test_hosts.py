@@ -1,7 +1,5 @@
 """The backup service under systemd, and a restore over SSH."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

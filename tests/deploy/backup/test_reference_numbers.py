@@ -1,7 +1,5 @@
 """N4: a restored cluster starts above every reference number that its predecessors issued."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A restore can be previewed, lists what it leaves out, and keeps the replaced revocations."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from datetime import UTC, datetime

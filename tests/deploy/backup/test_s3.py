@@ -1,7 +1,5 @@
 """Backup to a real S3 server, SeaweedFS, in a network namespace that has only loopback."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

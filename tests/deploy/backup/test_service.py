@@ -1,7 +1,5 @@
 """What the backup service uploads as the cluster and the target change."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """SIGTERM stops `kessai backup run`, whatever it is waiting for."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

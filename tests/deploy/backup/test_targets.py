@@ -1,7 +1,5 @@
 """Targets that lack an optional operation still hold a backup, and errors name their cause."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -3,8 +3,6 @@
 The damage is injected into what a node sends, as from a release that does not check its own data.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

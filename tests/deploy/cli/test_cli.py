@@ -1,7 +1,5 @@
 """The commands around a cluster, against real nodes and a real etcd."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

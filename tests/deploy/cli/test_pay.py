@@ -1,7 +1,5 @@
 """`kessai pay` and `kessai inquire` against an in-memory server."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import re

@@ -1,7 +1,5 @@
 """`kessai site`, `upgrade`, `events`, `audit --for`: as typed, against fake nodes."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Iterator

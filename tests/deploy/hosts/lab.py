@@ -8,8 +8,6 @@ independent of each other, and end with the process that started them. To use on
 The default hosts are those of deploy/hosts/staging.toml.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -10,8 +10,6 @@ unreachable   somebody on the way, or our own host, said that there is no way
 `count` sends so many datagrams instead, and tells of their answers.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import socket

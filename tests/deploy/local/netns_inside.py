@@ -5,8 +5,6 @@ Told in JSON lines: `{"set": [[CLASS, ARGUMENT...], ...]}` for all that is to be
 a command's output. Each is answered by one JSON line. `NetworkHarness` is the other end.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Starting, faulting and stopping local clusters of real etcd members and stub nodes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

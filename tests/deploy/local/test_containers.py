@@ -1,7 +1,5 @@
 """The compose file of a cluster, and clusters in containers."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Clusters stored by earlier releases open with every answer intact."""
 
-from __future__ import annotations
-
 import json
 import os
 import tarfile

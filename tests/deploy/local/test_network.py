@@ -1,7 +1,5 @@
 """Connectivity in the network namespaces under partitions, switch failures and loss."""
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 import os

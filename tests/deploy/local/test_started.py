@@ -1,7 +1,5 @@
 """How commands select the running cluster."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A test run or command leaves nothing behind, whichever process a signal ends."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

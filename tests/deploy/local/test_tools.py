@@ -1,7 +1,5 @@
 """Finding etcd and libfaketime, and downloading them when they are not installed."""
 
-from __future__ import annotations
-
 import os
 import threading
 from functools import partial

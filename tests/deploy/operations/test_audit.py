@@ -1,7 +1,5 @@
 """Auditing replicas at a common index, and the node client's status and export calls."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

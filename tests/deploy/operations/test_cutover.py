@@ -1,7 +1,5 @@
 """Service windows and the cutover: step preconditions, rollback and resumption."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Forced promotion: loss preview, confirmation, fencing and the loss report."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """When the last site may take over, what it says first, and what it lists as lost (X7)."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """An export counts only if it is current and complete."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Planned switches through the leader, direct ones without, and refusals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

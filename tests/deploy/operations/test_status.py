@@ -1,7 +1,5 @@
 """The output of `kessai status`, and the alarms that each cluster state raises."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """Runs `kessai acquirer reconcile` without a cluster, on the ledger of a `TradingDay`."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 

@@ -1,7 +1,5 @@
 """Generates weeks of untidy trading, stores them in either engine, and cuts daily files."""
 
-from __future__ import annotations
-
 import json
 import random
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Consecutive daily files join up: each record is in exactly one of them."""
 
-from __future__ import annotations
-
 import random
 from datetime import datetime
 

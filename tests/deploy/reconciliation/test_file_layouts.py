@@ -1,7 +1,5 @@
 """Files that omit messages, or have their own totals, ids and columns, agree only if right."""
 
-from __future__ import annotations
-
 import json
 import random
 

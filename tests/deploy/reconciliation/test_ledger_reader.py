@@ -1,7 +1,5 @@
 """Reading a part of the ledger gives the same reconciliation as reading all of it."""
 
-from __future__ import annotations
-
 import json
 import random
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`kessai acquirer reconcile`, on exports of the real ledger and the test acquirer's books."""
 
-from __future__ import annotations
-
 import csv
 import json
 import random

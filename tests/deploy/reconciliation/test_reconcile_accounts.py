@@ -1,7 +1,5 @@
 """Reconciliation accounts for every row and record, and lists what it cannot decide."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

@@ -1,7 +1,5 @@
 """A part of a daily file that could hide a difference is a finding, and a clean day has none."""
 
-from __future__ import annotations
-
 import io
 import json
 from datetime import datetime

@@ -1,7 +1,5 @@
 """`kessai acquirer reconcile` against real clusters and a real test acquirer."""
 
-from __future__ import annotations
-
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor

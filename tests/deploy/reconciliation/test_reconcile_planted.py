@@ -1,7 +1,5 @@
 """A difference that is planted in a generated day is found, in whatever form the file is saved."""
 
-from __future__ import annotations
-
 import csv
 import io
 import random

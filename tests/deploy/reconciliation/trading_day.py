@@ -1,7 +1,5 @@
 """The real ledger and the test acquirer's books, with messages that a test delivers or loses."""
 
-from __future__ import annotations
-
 import copy
 import csv
 import io

@@ -1,7 +1,5 @@
 """`kessai certificates`, and what a gateway may do with its own."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

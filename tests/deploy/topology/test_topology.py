@@ -1,7 +1,5 @@
 """deploy/topology: what is accepted, and that each refusal names file, key and expectation."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

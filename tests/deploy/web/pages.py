@@ -1,7 +1,5 @@
 """Real pages of real clusters in a real browser, for the tests of what people see."""
 
-from __future__ import annotations
-
 import datetime
 import shutil
 import tempfile

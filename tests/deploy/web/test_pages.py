@@ -1,7 +1,5 @@
 """The console in a real browser, during cluster failures and when its server stops."""
 
-from __future__ import annotations
-
 import http.client
 import subprocess
 import sys

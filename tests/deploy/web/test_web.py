@@ -1,7 +1,5 @@
 """The console's charts and texts, without a cluster or a browser."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The benchmark counts each response once, interleaves its targets, and rejects failed runs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """`kessai bench audit` times real audits and leaves nothing behind."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The acquirer checker, and the other checkers on a ledger with acquirer payments."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The checkers pass correct evidence, and detect each kind of injected error."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The text output, JSON output and exit codes of `kessai drill`, with a fake runner."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import json

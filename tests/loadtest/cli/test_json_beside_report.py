@@ -1,7 +1,5 @@
 """`capacity` and `compare` leave the file of `--json > FILE` to the result that they print."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A load terminal's requests over real gRPC, and the histories that it records."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`kessai compare`: the runs that it plans, its report and its exit status."""
 
-from __future__ import annotations
-
 import datetime
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """Built-in and user-written drill files, and their validation."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One short drill on a real cluster: real nodes, a real etcd, a real locust, a real SIGKILL."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

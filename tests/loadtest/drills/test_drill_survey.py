@@ -1,7 +1,5 @@
 """Service availability probes against a fake settlement API."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A drill's load must reach its rate, and is never lowered."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Fault targets resolve to the right processes, and faults are healed in reverse order."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The scripted operator: when it waits, when it fails over, and which commands it logs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """An overload drill passes only if the cluster was overloaded and coped."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

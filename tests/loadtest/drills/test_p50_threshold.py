@@ -1,7 +1,5 @@
 """The thresholds for median latency: before a fault, and while it lasts."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

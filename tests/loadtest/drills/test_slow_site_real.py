@@ -1,7 +1,5 @@
 """The drill `site-slow-disks` on real processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Drill steps: their waits and checks, and the healing of all faults at the end."""
 
-from __future__ import annotations
-
 import re
 import signal
 import time

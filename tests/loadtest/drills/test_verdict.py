@@ -1,7 +1,5 @@
 """Metrics computed from histories, and the drill verdict that follows from them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`verify` reproduces a sealed verdict, and detects changed evidence."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Latency before, during and after a fault."""
 
-from __future__ import annotations
-
 import pytest
 
 from loadtest.client.history import Result

@@ -1,7 +1,5 @@
 """A copy of an example, which a test runs as a user would."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Terminals use as many connections as the plan says, and the evidence records them."""
 
-from __future__ import annotations
-
 import math
 
 import psutil

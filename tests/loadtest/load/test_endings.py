@@ -1,7 +1,5 @@
 """However a load test ends early, its report shows what it measured, and it never passes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The load generator as a real Locust process against a fake settlement API."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

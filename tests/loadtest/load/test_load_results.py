@@ -1,7 +1,5 @@
 """A load test cannot pass by accident, and all its outputs cover the same requests."""
 
-from __future__ import annotations
-
 import csv
 import json
 import os

@@ -4,8 +4,6 @@ The one exception is `CUT_SHORT`. A case's source follows `HEAD`.
 Under `load -f`, a failure must name the line marked `# here`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`kessai load -f` runs a user's terminals under the same checks as the built-in traffic."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A scenario's secret options reach the scenario, and nothing that its user hands in."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Arrival schedules match their rate and are reproducible from a seed."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from itertools import islice, pairwise, takewhile

@@ -1,7 +1,5 @@
 """Generated traffic is deterministic, covers all services and is valid for the ledger."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The report model that is built from a drill's evidence."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

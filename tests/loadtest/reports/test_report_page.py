@@ -1,7 +1,5 @@
 """The report page is self-contained, bilingual and renders in Chromium."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

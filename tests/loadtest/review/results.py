@@ -1,7 +1,5 @@
 """Invented results, for tests that start no cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from msgspec.structs import replace

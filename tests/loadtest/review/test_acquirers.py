@@ -1,7 +1,5 @@
 """A review with acquirers: its plan, metrics, tables and stored format."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

@@ -1,7 +1,5 @@
 """The command and its page."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

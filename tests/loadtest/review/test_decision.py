@@ -1,7 +1,5 @@
 """Targets, prices and the conclusion of the review's first page."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from types import SimpleNamespace

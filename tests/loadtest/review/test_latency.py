@@ -1,7 +1,5 @@
 """Latency is measured at a rate of its own, and a fleet has a connection per terminal."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Derived topologies, batches, and what is left to run."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """From evidence to measurements, and how the runner handles failures."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from itertools import count, cycle

@@ -1,7 +1,5 @@
 """Aggregation, attribution and the inputs of the availability model."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

@@ -1,7 +1,5 @@
 """A scriptable `Engine` for API server tests, which records the requests that it receives."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Runs a real API server over a fake engine, and unpacks the details of rejected calls."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager

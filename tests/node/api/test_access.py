@@ -1,7 +1,5 @@
 """Access control: the roles that may call each RPC, rate limits and certificate revocation."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Every payment is approved when all terminals call at once, as they do after a failover."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

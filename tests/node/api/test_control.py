@@ -1,7 +1,5 @@
 """Control, health and reflection, as an operator's tools see them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

@@ -1,7 +1,5 @@
 """A follower relays a terminal's request to the leader, for one hop only."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Fuzzing: every request gets a documented status, and only valid commands reach the engine."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Fingerprints: the fields that distinguish a retry from a different request."""
 
-from __future__ import annotations
-
 import pytest
 
 from kessai_wire import settlement_pb2 as pb

@@ -1,7 +1,5 @@
 """Unary calls: the status, details and retry advice for each outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The gateway's `SettleStream`: unordered replies, in-stream refusals and flow control."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 One process, no sockets; whoever campaigns wins.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor

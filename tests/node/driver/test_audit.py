@@ -1,7 +1,5 @@
 """Exports at a given index, and lists of the payments after an index (X4)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Generator

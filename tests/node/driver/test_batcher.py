@@ -1,7 +1,5 @@
 """The batcher: batching, retries (C1), and the outcomes after a loss of leadership (T9)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

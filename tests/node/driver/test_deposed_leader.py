@@ -1,7 +1,5 @@
 """A leader that learns of its successor from an Append whose entries are already committed (T9)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from coordinator.configuration import ReplicaId

@@ -1,7 +1,5 @@
 """Requests that refer to a payment that is still in flight, on a single-node leader."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

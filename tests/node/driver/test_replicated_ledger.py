@@ -1,7 +1,5 @@
 """The embedded engine: current totals (R2), log formats (E6), bugs and a hung disk (T10)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress

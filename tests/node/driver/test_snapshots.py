@@ -1,7 +1,5 @@
 """Snapshot transfer in the driver (M4): the inputs that the replica receives for each outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import Future
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Log entry timestamps (C3) when wall clocks are wrong or jump."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

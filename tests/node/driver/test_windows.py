@@ -1,7 +1,5 @@
 """Service windows on a single-node leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

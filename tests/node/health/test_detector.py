@@ -1,7 +1,5 @@
 """The diagnosis of a slow node, from samples and reports that the tests supply."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The comparison of two sites' disks (H4), on detectors that exchange their reports."""
 
-from __future__ import annotations
-
 import math
 import random
 

@@ -1,7 +1,5 @@
 """The sliding window of a measurement."""
 
-from __future__ import annotations
-
 from node.health.window import Window
 
 

@@ -1,7 +1,5 @@
 """The in-memory ledger fixture, which is audited after each test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

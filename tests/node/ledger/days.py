@@ -4,8 +4,6 @@ A day comes from a seed and a length, and a shorter day of the same seed is its 
 failure shrinks to the command that shows it.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """An in-memory ledger for tests, with helpers that build, admit and apply commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from node.ledger.admission import Refusal, RefusalKind, admit

@@ -1,7 +1,5 @@
 """E-money, points and coupons: balances, and a coupon's one redemption."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import msgspec

@@ -1,7 +1,5 @@
 """The ledger audit detects inconsistent rows, and a replay of the log reproduces the ledger."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

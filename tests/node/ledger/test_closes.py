@@ -1,7 +1,5 @@
 """The daily close and interim totals: their contents, resets and mismatches."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.api.messages import interim_reply

@@ -1,7 +1,5 @@
 """Idempotency keys that are repeated or reused, and empty or malformed log entries."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Ledger invariants over random sequences of commands."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 
 import msgspec

@@ -1,7 +1,5 @@
 """Payment state transitions, and the follow-up transactions that are refused."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

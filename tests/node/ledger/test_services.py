@@ -1,7 +1,5 @@
 """Transaction types per service, reference numbers, declines, and the services of a site."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

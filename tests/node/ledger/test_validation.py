@@ -1,7 +1,5 @@
 """Request validation: field limits and rules that need no ledger lookup."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs PostgreSQL engines in the test's process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 `SimulatedCluster` and the test decide when a request is executed and whether its response arrives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

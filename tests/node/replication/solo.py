@@ -3,8 +3,6 @@
 By default the replica is `a1` of `{a1, a2, a3}` in site `a`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, overload
 

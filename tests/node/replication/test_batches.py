@@ -1,7 +1,5 @@
 """Asynchronous standbys (X6) receive entries in periodic batches and never join a quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 

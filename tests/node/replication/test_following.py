@@ -1,7 +1,5 @@
 """The follower role: handling of Append (M1, M2) and detection of leader failure (T1, T2)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The invariant checker detects each deliberately introduced protocol violation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The leader role: committing (D4, T7), stepping down (T8 to T10) and handover (H1)."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -1,7 +1,5 @@
 """The in-memory tail of the log."""
 
-from __future__ import annotations
-
 from node.replication.log import BEGINNING, Entry, Log
 
 

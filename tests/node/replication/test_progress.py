@@ -1,7 +1,5 @@
 """Replication to one peer: acknowledgements, flow control (M1, M3) and disk rollback (D5)."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

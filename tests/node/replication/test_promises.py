@@ -1,7 +1,5 @@
 """Promises and acknowledgements are sent only after their writes are durable (D2, D3, W2)."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.configuration import Configuration

@@ -1,7 +1,5 @@
 """Forced failover with data loss (X4): fencing, discarded replicas and their replacement."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Linearizable reads (R1): the leader confirms its leadership, then waits for the ledger."""
 
-from __future__ import annotations
-
 from node.replication.interface import Applied, Inquired, Proposed, ReadReady, ReadRefused
 from node.replication.messages import Ack, Append, Promise
 from tests.node.replication.solo import A2, A3, ReplicaHarness, sent, serving, until

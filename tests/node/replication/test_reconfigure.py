@@ -1,7 +1,5 @@
 """Membership changes (S1 to S6, E4): joint quorums, guarded transactions, and two sites."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Catch-up by snapshot (M4), log pruning, and takeover from a pruned log (T5)."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace as with_fields
 

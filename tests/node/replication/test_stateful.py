@@ -5,8 +5,6 @@ This module defines the actions. `SimulatedCluster` checks the invariants of
 `KESSAI_WALK=20000 pytest tests/node/replication/test_stateful.py`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from typing import ClassVar

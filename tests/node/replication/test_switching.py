@@ -1,7 +1,5 @@
 """Two sites: planned switchover (H2, E5), and eviction and readmission of a site (X2, S5, S6)."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

@@ -1,7 +1,5 @@
 """Becoming leader: the campaign (E2, E3, T3), promises (T4) and log recovery (T5, T6)."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

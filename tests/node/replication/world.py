@@ -6,8 +6,6 @@ not held back. The invariants of `loadtest.verification.simulator.invariants` ar
 every step. Runs are deterministic, because there is no real clock and no randomness.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Disks for the store's tests, made once and copied."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

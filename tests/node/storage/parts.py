@@ -1,7 +1,5 @@
 """Helpers for the store's tests: sample logs, a recording listener and damaged disks."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Audits and exports of the store at an exact log index."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Audits in a worker process: same results, progress, cancellation and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

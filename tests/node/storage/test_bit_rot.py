@@ -1,7 +1,5 @@
 """One flipped bit in a replica's files gives no wrong answer, and reaches no peer or backup."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import shutil

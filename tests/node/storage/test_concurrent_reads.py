@@ -1,7 +1,5 @@
 """Reads on other threads, while entries are applied, flushed and replaced by a snapshot."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor

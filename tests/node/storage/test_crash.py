@@ -1,7 +1,5 @@
 """Crash safety under SIGKILL: persisted writes survive, and snapshot installs are atomic."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The store detects damaged files at startup, and refuses them without changes (D5, D6)."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

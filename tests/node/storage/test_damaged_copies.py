@@ -1,7 +1,5 @@
 """A store halts for damage to its own ledger, and for nothing that happens to a copy."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Locking and creating a data directory, and setting a damaged disk aside (D6)."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

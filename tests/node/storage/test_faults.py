@@ -1,7 +1,5 @@
 """The store on a slow, full or failing disk: it halts with a reason and acknowledges nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Page checksums are added to a released disk, and again after a rollback."""
 
-from __future__ import annotations
-
 import json
 import os
 import tarfile

@@ -1,7 +1,5 @@
 """Pruning removes the start of the log in chunks, and leaves the replica consistent."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The repair of a disk that an ordinary SQLite library has checkpointed."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A snapshot becomes the disks of a new cluster; the reads that a backup makes."""
 
-from __future__ import annotations
-
 import io
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The routine audit agrees with the full one, finds damage in what changed, and reads only that."""
 
-from __future__ import annotations
-
 import copy
 import random
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The ledger's SQLite tables behave like the in-memory ones, and keep correct tallies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

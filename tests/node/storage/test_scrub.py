@@ -1,7 +1,5 @@
 """A large, cleanly stopped disk is used at once and verified in the background."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

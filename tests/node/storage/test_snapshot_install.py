@@ -1,7 +1,5 @@
 """M4: installing a snapshot replaces the ledger and the log in one durable step."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

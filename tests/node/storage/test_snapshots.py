@@ -1,7 +1,5 @@
 """Snapshot files: creation during writes, reuse, clean-up and verification."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

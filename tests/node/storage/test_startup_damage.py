@@ -1,7 +1,5 @@
 """Startup distinguishes damage from the torn pages of a power loss and from an unknown format."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

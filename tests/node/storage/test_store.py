@@ -1,7 +1,5 @@
 """The store without faults: write order, group commit and read visibility."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A store that cannot get a thread says so, and does not accept writes in silence."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Damage that page checksums cannot show is found before the data is used or sent."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """While a view is open, no ledger page enters the write-ahead log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Encoding, decoding and framing of replication messages."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from typing import Any, get_args

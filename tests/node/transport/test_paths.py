@@ -1,7 +1,5 @@
 """Selection, pinging and reconnection of the network paths to a peer."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.runtime.settings import path_addresses

@@ -1,7 +1,5 @@
 """Replica connections over loopback: handshake, rejection of peers, and message delivery."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Sequence

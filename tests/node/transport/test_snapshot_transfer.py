@@ -1,7 +1,5 @@
 """Snapshot downloads over real connections: resumption, rate limiting and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

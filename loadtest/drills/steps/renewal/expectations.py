@@ -1,7 +1,5 @@
 """What merchants should observe during a window. It shares no rules with the ledger."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 

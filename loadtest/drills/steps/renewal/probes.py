@@ -1,7 +1,5 @@
 """Checks terminals, the status page and the sales site as a merchant would."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A mail server and a webhook endpoint on loopback that receive all of a rehearsal's notices."""
 
-from __future__ import annotations
-
 import asyncio
 import email
 import email.policy

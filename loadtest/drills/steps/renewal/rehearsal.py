@@ -1,7 +1,5 @@
 """Runs the nights of a renewal on a drill's cluster, with the merchants' services beside it."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing

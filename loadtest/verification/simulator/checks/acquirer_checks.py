@@ -12,8 +12,6 @@ only the differences that its cause explains. Each use is counted as an event.
   process has received the approval. That excuses a charge after its reversal.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

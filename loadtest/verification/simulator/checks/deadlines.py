@@ -7,8 +7,6 @@ which no service window stops.
 A payment that is late, declined, refused, unanswered or never sent counts as missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

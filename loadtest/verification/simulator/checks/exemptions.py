@@ -3,8 +3,6 @@
 It judges from the injected faults and from etcd, and never from a node's own diagnosis.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from dataclasses import replace
 from enum import StrEnum

@@ -6,8 +6,6 @@ loss (X4) are excluded by key, index and timestamp, so any other loss is still d
 The loss report need not list a record that its source has archived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from dataclasses import replace
 from typing import Final

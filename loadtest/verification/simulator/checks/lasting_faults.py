@@ -12,8 +12,6 @@ slow nodes are stopped and L2 is required again. Every acquirer must approve a p
 The set is chosen before the cluster reacts, so an eviction cannot excuse the outage that it causes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager

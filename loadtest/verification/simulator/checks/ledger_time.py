@@ -1,7 +1,5 @@
 """Checks the ledger's time at the end of a run, and has the operator correct it (C3)."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from deploy.operations.ledger_time import describe_skew, differs

@@ -4,8 +4,6 @@ This is a reading of those rules alone. It imports nothing from the code that it
 the quorum arithmetic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from itertools import combinations

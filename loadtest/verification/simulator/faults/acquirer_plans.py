@@ -1,7 +1,5 @@
 """Generates the plan of a run with acquirers: a seed's usual plan, plus acquirers and faults."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Generates a run's cluster configuration and faults from its seed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 Resolution is deterministic and prefers running nodes, so that a fault has an effect.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace

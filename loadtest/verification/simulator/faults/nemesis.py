@@ -4,8 +4,6 @@ Faults are injected only between steps. When the safety phase ends, injection st
 that are still active stay until a later phase heals them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Adds retention to a seed's plan: a compressed calendar, wrong dates and the archiver's faults."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Fault sequences that drive the cluster to a given protocol point."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ Unlike on one TCP connection, messages can overtake each other, as they do in an
 switches. A request that was sent may arrive after its connection or its sender is gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter, deque

@@ -5,8 +5,6 @@ keeps the facts that `acquirer_checks` needs to excuse a difference. It reads lo
 node's ledger.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

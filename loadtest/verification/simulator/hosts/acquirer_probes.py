@@ -1,7 +1,5 @@
 """Clients that act on payments while they are pending at an acquirer (Q3), or held (Q8)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Mapping
 from contextlib import suppress

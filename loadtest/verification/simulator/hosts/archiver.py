@@ -4,8 +4,6 @@ Its target fails, or it crashes between storing rows and requesting their deleti
 rows, delays and repeats commands, asks for too high a horizon, and names rows that must stay.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """The environment shared by all simulated hosts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Runs the real coordinator code on the simulated network, one per failure domain (X5)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import lru_cache, partial

@@ -1,7 +1,5 @@
 """A simulated disk that can lose writes, fill up, hang, fail, ignore fsync or corrupt its data."""
 
-from __future__ import annotations
-
 import errno
 import random
 import zlib

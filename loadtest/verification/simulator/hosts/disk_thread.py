@@ -1,7 +1,5 @@
 """A simulated thread of the store, which waits for one sync after the other."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The client for the simulated etcd: connections, requests, watches and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

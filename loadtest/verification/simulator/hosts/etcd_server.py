@@ -4,8 +4,6 @@ A response may be lost after its request was applied, and a request may be appli
 timed out. Leases may expire late and are extended by an outage. Watches may lag or hit compaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final

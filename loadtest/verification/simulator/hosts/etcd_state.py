@@ -3,8 +3,6 @@
 As in etcd, a transaction creates one revision however many keys it changes.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Simulated gRPC: calls to a node's real handlers over the simulated network."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The lifecycle of a simulated host's process."""
 
-from __future__ import annotations
-
 from loadtest.verification.simulator.events import EventKind
 from loadtest.verification.simulator.hosts.context import SimContext
 from loadtest.verification.simulator.loop import VirtualLoop

@@ -1,7 +1,5 @@
 """Simulated settlement nodes: process lifecycle, disks, and the I/O of the real node code."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Feeds each replica step and the current disk contents to the invariant checker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coordinator.configuration import ReplicaId

@@ -1,7 +1,5 @@
 """Simulated operator actions: initialisation, handover, switchover and promotion (X4)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Clients that send requests normal traffic lacks, to expose incorrect responses."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Sequence

@@ -1,7 +1,5 @@
 """The CPU of a simulated node. Code takes no virtual time, so only pauses starve a process."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

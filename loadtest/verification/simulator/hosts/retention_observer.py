@@ -11,8 +11,6 @@ docs/protocol.md, and use nothing of `node.ledger.retention`.
   that stays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Runs the real store's write ordering, recovery and validation on a simulated disk."""
 
-from __future__ import annotations
-
 import errno
 import random
 from collections import deque

@@ -9,8 +9,6 @@ Unlike in a load test, the response may arrive before the customer decides, and 
 so that it drains quickly after an outage.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Collection

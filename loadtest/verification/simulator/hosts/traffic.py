@@ -1,7 +1,5 @@
 """Traffic for runs with acquirers or retention, which reaches cases that ordinary traffic lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

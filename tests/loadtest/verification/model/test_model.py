@@ -1,7 +1,5 @@
 """The protocol model holds for its instances, and detects its mutants."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Generated runs with acquirers reach every rare case, and detect every acquirer mutant."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Mutants are applied, detected by the expected check, and reverted."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

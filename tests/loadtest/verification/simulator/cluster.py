@@ -4,8 +4,6 @@ One simulated server represents all etcd members. It is unavailable while they l
 majority and during their leader elections.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace

@@ -8,8 +8,6 @@ Three more drills give no meaningful result. `leader-deaf` needs TCP to time out
 `terminals-cut` and `leader-cut-from-terminals` need nodes that forward requests.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """A simulation in which one site continues on a copy of etcd, and the earlier etcd comes back."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

@@ -1,7 +1,5 @@
 """A simulated cluster under load, whose disks and links tests can slow down."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from statistics import median

@@ -1,7 +1,5 @@
 """Simulations with acquirers: the design's failing variants, the excuses and the plans."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

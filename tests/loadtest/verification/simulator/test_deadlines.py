@@ -1,7 +1,5 @@
 """The share of offered payments that must meet their deadline (L2)."""
 
-from __future__ import annotations
-
 import pytest
 
 from loadtest.client.history import Result, ResultRecord

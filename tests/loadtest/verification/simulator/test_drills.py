@@ -1,7 +1,5 @@
 """The catalogue's drills pass unchanged in the simulator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

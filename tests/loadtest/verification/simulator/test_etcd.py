@@ -1,7 +1,5 @@
 """The simulated etcd responds like a real one, and can delay or lose responses."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Iterator, Sequence

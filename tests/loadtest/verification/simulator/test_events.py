@@ -1,7 +1,5 @@
 """Each protocol point is detected from a single step or event."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

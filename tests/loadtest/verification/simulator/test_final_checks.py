@@ -1,7 +1,5 @@
 """The end-of-run checks pass a fault-free run and detect tampering with its evidence."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -1,7 +1,5 @@
 """The last site takes over, and the other one returns with or without the witness (X7)."""
 
-from __future__ import annotations
-
 from contextlib import closing, nullcontext, suppress
 from unittest import mock
 

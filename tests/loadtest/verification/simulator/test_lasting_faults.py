@@ -1,7 +1,5 @@
 """Liveness while faults last (L1 to L3, T11): the sufficient sets, the check, and the cluster."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

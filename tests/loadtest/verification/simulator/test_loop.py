@@ -1,7 +1,5 @@
 """The virtual timeline and the per-process event loops with their own clocks."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import random

@@ -1,7 +1,5 @@
 """Faults start at their time or trigger, hit their targets and end on schedule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The simulated network delays, loses, duplicates and reorders messages."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Simulated operator commands: switchover, forced promotion and fencing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

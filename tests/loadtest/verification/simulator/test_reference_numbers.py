@@ -1,7 +1,5 @@
 """Reference numbers stay unique through forced failovers, with the real nodes in virtual time."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

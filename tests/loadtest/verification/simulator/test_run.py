@@ -1,7 +1,5 @@
 """Running many seeds, the `kessai sim` command, shrinking and the run log."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Complete simulation runs: each fault profile, single triggered faults and regressions."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from functools import cache

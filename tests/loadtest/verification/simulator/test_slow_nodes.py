@@ -1,7 +1,5 @@
 """Slow nodes in a simulated cluster: masking (H3, S7, S8), alarms, and no flapping."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.monitor.settings import Mode

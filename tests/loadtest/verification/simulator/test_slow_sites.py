@@ -1,7 +1,5 @@
 """A site with slow disks in a simulated cluster (H4)."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

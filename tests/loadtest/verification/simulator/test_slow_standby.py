@@ -1,7 +1,5 @@
 """Switchovers and failovers to a standby site with slow disks, in a simulated cluster (H4)."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.loadtest.verification.simulator.slow_cluster import TWO_SITES, running

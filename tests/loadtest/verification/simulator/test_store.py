@@ -3,8 +3,6 @@
 Its rounds are the real ones, which tests/node/storage looks at.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from functools import partial

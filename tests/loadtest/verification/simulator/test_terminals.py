@@ -1,7 +1,5 @@
 """Simulated terminals and RPC servers under timeouts, crashes and power loss."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A simulated two-site cluster that tests can inspect and inject faults into."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from coordinator.configuration import Configuration
