@@ -43,7 +43,7 @@ ALLOWED = {
     "loadtest/cli/review.py": "^Update ",
 }
 PROJECT_SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-EXTRAS = sorted(PROJECT_SETTINGS["optional-dependencies"].keys() - {"dev", "xlsx"})  # xlsx is empty
+EXTRAS = sorted(PROJECT_SETTINGS["optional-dependencies"].keys() - {"dev"})
 
 
 def product_sources():

@@ -14,6 +14,7 @@ MODULES: Final = {
     "merchants": ("aiosmtpd", "aiosmtplib", "httpx"),
     "postgres": ("psycopg",),
     "review": ("numpy",),
+    "runtime": ("rattler",),
 }
 
 

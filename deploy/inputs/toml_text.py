@@ -1,25 +1,24 @@
 """Parses TOML that was typed with an input method or pasted from a document.
 
 Look-alike characters are replaced outside strings and comments, where valid TOML never has them, so
-a valid document keeps its meaning. Line numbers do not change. `tomli` does the parsing,
+a valid document keeps its meaning. Line numbers do not change. `tomllib` does the parsing,
 because `tomllib` reads TOML 1.1 only from Python 3.15, and a file must be valid on every host.
 """
 
 import re
+import tomllib
 import unicodedata
 from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Any, Final
 
-import tomli
-
 from deploy.inputs.values import InputError, quote, to_ascii
 
 MAX_DEPTH: Final = 16
-"""Limit for nested brackets and for the parts of a dotted key. `tomli` recurses on the first and
+"""Limit for nested brackets and for the parts of a dotted key. `tomllib` recurses on the first and
 takes quadratic time on the second."""
 
-# Closing quotes are optional so that the scan is linear. `tomli` reports the missing ones.
+# Closing quotes are optional so that the scan is linear. `tomllib` reports the missing ones.
 # `(?>(?:...)*)` stands for `(?:...)*+`, which matches wrongly in Debian 12's Python 3.11.2.
 _TOKEN: Final = re.compile(
     r"""
@@ -61,8 +60,8 @@ def parse(text: str) -> dict[str, Any]:
     _check_nesting_depth(syntax)
     _refuse_likely_mistakes(normal, syntax)
     try:
-        return tomli.loads(normal, parse_float=_parse_float)
-    except tomli.TOMLDecodeError as problem:
+        return tomllib.loads(normal, parse_float=_parse_float)
+    except tomllib.TOMLDecodeError as problem:
         raise InputError(f"is not TOML: {_explain_syntax_error(problem)}") from problem
     except ValueError as problem:  # Python's limit on the length of an integer
         raise InputError("is not TOML: a number has too many digits") from problem
@@ -71,11 +70,11 @@ def parse(text: str) -> dict[str, Any]:
 def find_line(text: str, key: str) -> int | None:
     """Return the line of a valid document that defines a dotted key; None if none does.
 
-    `tomli` keeps no positions, so this searches for the shortest prefix that has the key.
+    `tomllib` keeps no positions, so this searches for the shortest prefix that has the key.
     """
     normal = _normalise(text)
     ends = [*_statement_ends(normal), len(normal)]
-    index = bisect_left(ends, True, key=lambda end: _has_key(tomli.loads(normal[:end]), key))
+    index = bisect_left(ends, True, key=lambda end: _has_key(tomllib.loads(normal[:end]), key))
     if index == len(ends):
         return None
     start = ends[index - 1] if index else 0
@@ -156,7 +155,7 @@ def _refuse_likely_mistakes(text: str, syntax: str) -> None:
                 raise InputError(f"line {line}: {escape[0]} is not allowed; {_BACKSLASH_HINT}")
 
 
-def _explain_syntax_error(problem: tomli.TOMLDecodeError) -> str:
+def _explain_syntax_error(problem: tomllib.TOMLDecodeError) -> str:
     text = problem.doc
     is_at_end = problem.pos >= len(text)
     before = text.rstrip() if is_at_end else text[: problem.pos]
