@@ -6,7 +6,10 @@ import os
 import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy import pyrage
+lazy from pyrage import IdentityError, RecipientError, x25519
+lazy from pyrage.x25519 import Identity
 
 from coordinator.runtime.atomic_files import (
     PRIVATE,
@@ -16,14 +19,9 @@ from deploy.backup import BackupError
 from deploy.inputs.files import read_text
 from deploy.inputs.values import InputError, clean, quote
 
-if TYPE_CHECKING:
-    from pyrage.x25519 import Identity
-
 
 def generate(path: Path) -> str:
     """Writes a new private key in `age-keygen`'s format, and returns its public key."""
-    from pyrage import x25519
-
     identity = x25519.Identity.generate()
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_SYNC, PRIVATE)
@@ -41,8 +39,6 @@ def generate(path: Path) -> str:
 
 def parse_recipient(text: str) -> str:
     """Validates an age public key for backup encryption. Raises `InputError`."""
-    from pyrage import RecipientError, x25519
-
     if "AGE-SECRET-KEY" in clean(text).upper():
         raise InputError("this is a private key; expected the public one, which starts with age1")
     try:
@@ -57,22 +53,16 @@ class Encryptor:
     """Compresses and encrypts for a set of public keys, which `fingerprint` identifies."""
 
     def __init__(self, recipients: Iterable[str]) -> None:
-        from pyrage import x25519
-
         self.recipients = tuple(sorted(set(recipients)))
         self.fingerprint = hashlib.sha256(" ".join(self.recipients).encode()).hexdigest()[:8]
         self._keys = [x25519.Recipient.from_str(each) for each in self.recipients]
 
     def encrypt(self, content: bytes) -> bytes:
         """Compresses a backup object, and encrypts it with age for every recipient."""
-        import pyrage
-
         return bytes(pyrage.encrypt(gzip.compress(content, 1), self._keys))
 
     def with_temporary_key(self) -> tuple[Encryptor, Decryptor]:
         """Add a recipient whose key exists only in memory, to verify what was just stored."""
-        from pyrage import x25519
-
         identity = x25519.Identity.generate()
         return Encryptor([*self.recipients, str(identity.to_public())]), Decryptor((), identity)
 
@@ -81,8 +71,6 @@ class Decryptor:
     """The private keys in age identity files. Raises `InputError`, which never quotes a key."""
 
     def __init__(self, files: Iterable[Path], *identities: Identity) -> None:
-        from pyrage import IdentityError, x25519
-
         self._keys = list(identities)
         for file in files:
             for number, line in list(_key_lines(file)) or [(1, "")]:
@@ -99,8 +87,6 @@ class Decryptor:
 
         Raises `ValueError` if the content was changed, or is for other keys.
         """
-        import pyrage
-
         try:
             return gzip.decompress(pyrage.decrypt(content, self._keys))
         except (pyrage.DecryptError, OSError, EOFError, zlib.error) as problem:

@@ -6,12 +6,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from obstore.exceptions import BaseError
+lazy from obstore.store import ClientConfig, S3Config, S3Store
 
 from deploy.backup import BackupError, ObjectCold
-
-if TYPE_CHECKING:
-    from obstore.store import ClientConfig, S3Config, S3Store
 
 _ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _URL: Final = r"https?://(?:[\w.-]+|\[[\da-f:]+\])(?::(?P<port>\d{1,5}))?(?:/[\w./-]*)?"
@@ -41,8 +41,6 @@ class S3Target:
     """
 
     def __init__(self, bucket: str, prefix: str, instance_credentials: bool) -> None:
-        from obstore.store import S3Store
-
         self.url = f"s3://{bucket}/{prefix}".rstrip("/")
         credentials = {} if instance_credentials else self._static_credentials()
         _check_settings()
@@ -140,8 +138,6 @@ class S3Target:
     @contextmanager
     def _translating_errors(self, verb: str, name: str) -> Iterator[None]:
         """Converts S3 errors within the block to `BackupError`."""
-        from obstore.exceptions import BaseError
-
         try:
             yield
         except (BaseError, OSError, ValueError) as problem:

@@ -59,6 +59,7 @@ from deploy.operations.unapplied_edits import unapplied_edits
 from deploy.topology import DEFAULT, Topology, find, with_certificates
 from deploy.topology.acquirers import likely_mistakes
 from deploy.topology.changes import Edit, describe_edits, find_edits
+lazy from deploy.cli import downloads
 
 
 @click.command()
@@ -127,8 +128,6 @@ def _init_etcd(cluster: RecordedCluster) -> tuple[dict[str, object], str]:
 
 def _download(names: str, as_json: bool) -> None:
     """Fetch the named downloads."""
-    from deploy.cli import downloads  # slow to import: it needs every backend
-
     downloads.fetch(names, as_json)
 
 

@@ -22,6 +22,7 @@ from deploy.topology import Topology
 from deploy.topology.acquirers import lost_routes
 from node.postgres.errors import DatabaseError
 from node.storage import StoreRefused
+lazy from node.postgres import move, transfer
 
 _ETCD_WAIT_S: Final = 60.0
 
@@ -52,8 +53,6 @@ def import_(old: Topology, data: Path | None, topology: Topology, yes: bool, as_
     After an interruption, run it again.
     """
     dsn, report = _dsn_of(topology), progress_printer(as_json)
-    from node.postgres import move, transfer
-
     for problem in lost_routes(old.acquirers, topology.acquirers):
         raise click.UsageError(problem)
     folders = _data_directories(old, data)
@@ -88,8 +87,6 @@ def dump(file: Path, retire: bool, topology: Topology, yes: bool, as_json: bool)
     `kessai backup restore FILE` starts an embedded cluster from it. The file is not encrypted.
     """
     dsn = _dsn_of(topology)
-    from node.postgres import move
-
     if retire:
         _confirm(f"Stop all payments of {topology.cluster} on PostgreSQL?", yes or as_json)
     with _database_errors():

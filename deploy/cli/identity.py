@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -18,10 +18,8 @@ from deploy.operations.initialisation import reference_base
 from deploy.operations.original_time import SEND_FLAG
 from deploy.topology import Topology
 from node.ledger.references import serial_of
-
-if TYPE_CHECKING:
-    from deploy.hosts.cluster import SshCluster
-    from deploy.local.processes import ProcessCluster
+lazy from deploy.hosts.cluster import SshCluster
+lazy from deploy.local.processes import ProcessCluster
 
 new_ledger_option: Final = click.option(
     "--new-ledger",
@@ -108,8 +106,6 @@ def _store(file: LineRecordFile, record: LineRecord) -> None:
 def cluster_with_record(topology: Topology, as_json: bool) -> ProcessCluster | SshCluster:
     """Returns a local or SSH cluster handle for reading and changing the saved cluster id."""
     if _is_compose(topology):
-        from deploy.local.processes import ProcessCluster  # slow to import
-
         return ProcessCluster(topology, _cluster_directory(topology))
     return options.cluster_of(topology, as_json)
 

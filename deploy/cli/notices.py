@@ -35,6 +35,8 @@ from deploy.merchants.status.monitor import FILE as SNAPSHOT_FILE
 from deploy.merchants.status.monitor import Monitor
 from deploy.signals import wait_for_interrupt
 from deploy.topology import Topology
+lazy from deploy.merchants.notices import sender
+lazy from deploy.merchants.notices.channels import Channels
 
 _TIME: Final = "%Y-%m-%d %H:%M:%S JST"
 _BEHIND_MS: Final = 60_000
@@ -66,9 +68,6 @@ def serve(topology: Topology, file: Path, state: Path | None) -> None:
     Events that occurred while it was not running are sent when it starts.
     """
     extras.require("merchants")
-    from deploy.merchants.notices import sender
-    from deploy.merchants.notices.channels import Channels
-
     with cli_errors(), suppress(KeyboardInterrupt):
         loaded = settings.load(file, lambda text: click.echo(f"Warning: {text}", err=True))
         channels = Channels(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 from click.core import ParameterSource
@@ -31,10 +31,9 @@ from deploy.local.folder import Folder
 from deploy.local.source_file import describe_source_edits, remember_source
 from deploy.topology import DEFAULT, Topology, TopologyError, find, with_certificates
 from deploy.topology.loader import is_file_or_built_in
-
-if TYPE_CHECKING:
-    from deploy.hosts.cluster import SshCluster
-    from deploy.local.processes import ProcessCluster
+lazy from deploy.hosts.cluster import SshCluster
+lazy from deploy.local.postgres.cluster import PatroniCluster, PostgresCluster
+lazy from deploy.local.processes import ProcessCluster
 
 CLUSTERS = started.CLUSTERS
 TOPOLOGY_VARIABLE: Final = "KESSAI_TOPOLOGY"
@@ -252,10 +251,6 @@ def cli_errors() -> Iterator[None]:
 def cluster_of(topology: Topology, as_json: bool = False) -> ProcessCluster | SshCluster:
     """Returns the object that starts and stops a topology's cluster, locally or over SSH."""
     # Slow to import, and most commands start no process.
-    from deploy.hosts.cluster import SshCluster
-    from deploy.local.postgres.cluster import PatroniCluster, PostgresCluster
-    from deploy.local.processes import ProcessCluster
-
     if topology.hosts:
         return SshCluster(topology, CLUSTERS / topology.cluster, report=progress_printer(as_json))
     backend: type[ProcessCluster] = ProcessCluster

@@ -54,6 +54,7 @@ from kessai_wire import settlement_pb2 as pb
 from node.ledger.commands import Service
 from node.ledger.tables import terminal_of
 from node.ledger.validation import FieldProblem, check_inquiry, check_key
+lazy from node.api import errors
 
 _EXIT: Final = {
     Result.OK: 0,
@@ -333,8 +334,6 @@ def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
     """Report invalid fields as the server would, without repeating their values."""
     if not problems:
         return
-    from node.api import errors  # imports the whole ledger
-
     rejection = errors.rejection_for_fields(problems)
     code, detail = rejection.code.name, rejection.message
     cause = FailureCause(rejection.response_code, rejection.reason)

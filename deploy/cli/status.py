@@ -11,6 +11,7 @@ import msgspec
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
+lazy from rich.live import Live
 
 from coordinator.records import ReportRecord
 from deploy.cli import params, status_json, view
@@ -138,8 +139,6 @@ def _watch(topology: Topology, interval_s: float, verbose: bool, as_json: bool) 
         for cluster, windows in polls:
             click.echo(msgspec.json.format(status_json.document(cluster, windows), indent=-1))
     elif sys.stdout.isatty() and console.is_interactive:
-        from rich.live import Live  # a plain `status` does not need it
-
         with Live(console=console, auto_refresh=False) as live:
             for cluster, windows in polls:
                 live.update(

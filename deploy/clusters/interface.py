@@ -11,18 +11,16 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, Self
+from typing import ClassVar, Final, NoReturn, Self
 
 from deploy.clusters import ClusterError
 from deploy.clusters.clock import Clock
 from deploy.clusters.clock import T as T
-
-if TYPE_CHECKING:
-    from deploy.clusters.cluster_status import ClusterStatus
-    from deploy.clusters.node_client import NodeStatus
-    from deploy.topology import Topology
-    from kessai_wire.control_pb2 import MoveReply
-    from node.storage.faults import DiskFault
+lazy from deploy.clusters.cluster_status import ClusterStatus
+lazy from deploy.clusters.node_client import NodeStatus
+lazy from deploy.topology import Topology
+lazy from kessai_wire.control_pb2 import MoveReply
+lazy from node.storage.faults import DiskFault
 
 SITE: Final = "site:"
 """Prefix that selects every process in a failure domain, as in "site:a"."""

@@ -11,7 +11,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
+
+lazy from docker import DockerClient
+lazy from docker.errors import APIError, NotFound
+lazy from docker.types import EndpointConfig, IPAMConfig, IPAMPool
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, TERMINALS, Ability, Cut, Impairment, Loss
@@ -24,9 +28,6 @@ from deploy.local.program import Program, ProgramFailed
 from deploy.local.tools import nft
 from deploy.topology import Topology, readdressed
 from node.ballast import LIMIT_VARIABLE
-
-if TYPE_CHECKING:
-    from docker import DockerClient
 
 IMAGE: Final = "KESSAI_IMAGE"
 """The environment variable that names the cluster's image."""
@@ -51,9 +52,6 @@ class Container(Program):
 
     def _run(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> int:
         """Runs `command` in a new container, and returns its pid."""
-        from docker.errors import APIError, NotFound  # slow to import
-        from docker.types import EndpointConfig
-
         cluster, client, name = self._cluster, self._cluster.client, self._cluster.network
         endpoint = EndpointConfig(client.api._version, ipv4_address=cluster.addresses[self.name])
         self.log.touch()  # Docker would create a missing mount source as a directory
@@ -200,9 +198,6 @@ class DockerCluster(ProcessCluster):
 
     def _make_network(self, root: Path) -> str:
         """Creates the Docker network on a free /24, and returns its first three octets."""
-        from docker.errors import APIError  # slow to import
-        from docker.types import IPAMConfig, IPAMPool
-
         for third in range(128, 256):
             subnet = f"198.18.{third}"
             pool = IPAMPool(subnet=f"{subnet}.0/24", gateway=f"{subnet}.1")
@@ -223,8 +218,6 @@ class DockerCluster(ProcessCluster):
 
 def remove(client: DockerClient, root: Path) -> None:
     """Removes a local cluster's Docker containers and networks."""
-    from docker.errors import APIError  # slow to import
-
     filters = {"label": f"{OWNER}={root}"}
     for container in client.containers.list(all=True, filters=filters, sparse=True):
         with suppress(APIError):  # auto-removal is already in progress

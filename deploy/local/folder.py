@@ -19,7 +19,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
 
 import msgspec
 
@@ -37,10 +37,13 @@ from deploy.topology import Topology, decode, inherit_defaults
 from deploy.topology.acquirers import check_files
 from deploy.topology.installed import encode_installed
 from node.settings import topology_beside
+lazy from deploy.local.acquirers import LocalAcquirer
+lazy from deploy.packages import add_extra
+lazy from deploy.tls import certificates
+lazy from deploy.tls.checks import require_usable
+lazy from node.acquirers.connection import require_codec
 
 # Every command reads a folder, so what only a start needs is imported where it is used.
-if TYPE_CHECKING:
-    from deploy.local.acquirers import LocalAcquirer
 
 _LEAST_FREE_BYTES: Final = 1 << 20
 
@@ -130,8 +133,6 @@ class Folder:
         `faulty_disks` enables the files through which tests inject disk faults.
         Raises `ClusterError` if the directory is `in_use` with a different topology.
         """
-        from deploy.tls import certificates
-
         written = self.root / "topology.json"
         # An earlier release's file lacks newer keys. It is kept, so that a rollback can read it.
         stored = self.stored_topology()
@@ -185,10 +186,6 @@ class Folder:
 
         Raises `ClusterError` if a node could not use a link.
         """
-        from deploy.local.acquirers import LocalAcquirer
-        from deploy.packages import add_extra
-        from node.acquirers.connection import require_codec
-
         try:
             check_files(topology.acquirers)
             if topology.acquirers:
@@ -231,8 +228,6 @@ class Folder:
 
         No file in such a directory is ever replaced.
         """
-        from deploy.tls.checks import require_usable
-
         self.check_owner(topology)
         if topology.secured and not self._issues_certificates(topology):
             require_usable(Path(topology.tls), topology)

@@ -8,12 +8,10 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from deploy.clusters import ClusterError
-
-if TYPE_CHECKING:
-    from deploy.local.program import Program
+lazy from deploy.local.program import Program
 
 DEMO: Final = "demo"
 """The name of a demo's cluster. A number is added if it is taken."""

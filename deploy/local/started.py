@@ -11,6 +11,7 @@ from deploy.local.folder import Folder
 from deploy.local.run_link import is_live_link
 from deploy.state import STATE
 from deploy.topology import Topology
+lazy from deploy.local.program import recorded
 
 CLUSTERS: Final = STATE / "clusters"
 _UP: Final = "up"
@@ -92,8 +93,6 @@ def is_local(topology: Topology, clusters: Path) -> bool:
 
 def _has_running_process(root: Path) -> bool:
     """Whether any process of the local cluster in `root` is running."""
-    from deploy.local.program import recorded  # psutil is slow to import
-
     return any(program.running() for program in recorded(root))
 
 

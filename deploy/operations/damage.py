@@ -2,16 +2,13 @@
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from coordinator.bootstrap import InitialiseError
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.runtime.installation import doc_path
 from deploy.clusters import ClusterError
 from deploy.operations.alarms.disk import describe_full_disks, full_nodes
-
-if TYPE_CHECKING:
-    from deploy.clusters.interface import Cluster
+lazy from deploy.clusters.interface import Cluster
 
 
 class DiskFull(ClusterError):

@@ -16,6 +16,7 @@ from deploy.topology.values import Address, Name
 from node import settings
 from node.acquirers.policy import list_routes
 from node.host_profile import profile_errors
+lazy from kessai_client.retry import RetryPolicy
 
 SERVICES: Final[tuple[str, ...]] = get_args(
     get_args(get_type_hints(settings.Acquirer)["services"])[0]
@@ -257,8 +258,6 @@ def find_declined_services(
 
 def likely_mistakes(acquirers: Sequence[Acquirer]) -> Iterator[str]:
     """Yield a warning per valid timeout that leaves payments declined or unanswered."""
-    from kessai_client.retry import RetryPolicy  # every command imports this module
-
     deadline_ms = RetryPolicy().deadline_ms
     for each in acquirers:
         if each.timeout_ms < _MIN_LIKELY_TIMEOUT_MS:

@@ -25,6 +25,7 @@ from loadtest.runs.watch import ClusterObserver, WaitTimeout, replication_gaps
 from loadtest.stress.closed_loop import BenchError
 from node.storage.faults import DiskFault
 from node.storage.recovery import DISK
+lazy from loadtest.bench.database_ledger import fill_cluster  # needs an extra
 
 FRESH_MS: Final = 2000
 _READY_TIMEOUT_S: Final = 60.0
@@ -68,8 +69,6 @@ def cluster_target(
     if fsync_ms is not None:
         options["needs"] = [Ability.DISK_FAULTS]
     if payments and topology.postgres:
-        from loadtest.bench.database_ledger import fill_cluster  # psycopg is optional
-
         options["initialise"] = partial(fill_cluster, payments=payments, report=log)
 
     @contextmanager

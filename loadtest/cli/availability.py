@@ -34,6 +34,8 @@ from loadtest.availability.comparison import (
     with_nearest_measurements,
 )
 from loadtest.availability.measurements import SHIPPED, MeasuredTopology, load_measurements
+lazy from loadtest.availability import text
+lazy from loadtest.availability.estimate import estimate
 
 
 @click.command(epilog=docs_epilog("availability.md"))
@@ -79,9 +81,6 @@ def availability(
         click.echo(DEFAULTS.read_bytes(), nl=False)
         return
     require("review")
-    from loadtest.availability import text
-    from loadtest.availability.estimate import estimate
-
     try:
         assumptions = load_assumptions(file)
         stored = load_measurements(results)

@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import click
 from rich.cells import cell_len, set_cell_size
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
+lazy from rich.markdown import Markdown
 
 from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
@@ -35,10 +35,8 @@ from loadtest.verdicts.claims import Claim, describe_claims
 from loadtest.verdicts.metrics import Trait, metrics_with
 from loadtest.verdicts.situation_text import LESSONS
 from loadtest.verdicts.situations import SituationResult
-
-if TYPE_CHECKING:
-    from loadtest.drills.runner import DrillResult
-    from loadtest.drills.verdict.result import RunResult
+lazy from loadtest.drills.runner import DrillResult
+lazy from loadtest.drills.verdict.result import RunResult
 
 _WIDTH = 140
 """Minimum console width; a narrower one truncates table cells."""
@@ -82,8 +80,6 @@ def _is_given(flag: str) -> bool:
 
 def show_markdown(lines: Sequence[str]) -> None:
     """Renders Markdown on standard output."""
-    from rich.markdown import Markdown  # slow to import
-
     console = plain_console()
     console.width = max(console.width, _WIDTH)
     console.print(Markdown("\n".join(lines)))

@@ -48,6 +48,13 @@ from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Review, summarise
 from loadtest.review.yearly import measurements
 from loadtest.runs.machine_load import measure_busy_share
+lazy from loadtest.review import (  # needs an extra
+    choice_file,
+    manual,  # needs an extra
+    page,
+    terminal,
+)
+lazy from loadtest.review.modelled import check_overrides  # needs an extra
 
 MAX_NODES: Final = 9
 _ALL: Final = "all"
@@ -173,8 +180,6 @@ def review(
     3: could not start; 130: interrupted.
     """
     require("review")
-    from loadtest.review.modelled import check_overrides  # it needs the extra
-
     try:
         assumed, store = load_assumptions(assumptions), ReviewStore(out)
         outputs.require_replaceable(out, with_measurements=not use_published)
@@ -282,8 +287,6 @@ def _report(
     results: Review, assumed: Assumptions, store: ReviewStore, *, show: bool, as_json: bool
 ) -> None:
     """Write the review's HTML and JSON, and print its decision, or with `--verbose` all of it."""
-    from loadtest.review import choice_file, page, terminal  # they need the extra
-
     folder = store.folder
     outputs.require_replaceable(folder)  # again, because a review can take hours
     estimates, decision = page.write(results, assumed, folder)
@@ -325,8 +328,6 @@ def _publish_again(results: Review, store: ReviewStore) -> None:
 
 def _update_generated_files(assumed: Assumptions) -> None:
     """Regenerate what derives from the published review. Only the picture uses `assumed`."""
-    from loadtest.review import manual, page  # they need the `review` extra
-
     results = combine(published.load())
     sizes = measurements(summarise(*published.load(published.SIZES)))
     update_measurements(SHIPPED, measurements(results), others=sizes)

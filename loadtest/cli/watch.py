@@ -11,6 +11,9 @@ from typing import Final
 import click
 
 from deploy.state import PROJECT
+lazy from deploy.cli.console import PORT, is_port_free
+lazy from deploy.web.server import HOST
+lazy from loadtest.reports import live
 
 _PORT_VARIABLE: Final = "KESSAI_CONSOLE"
 _SPARE_PORTS: Final = range(7520, 7600)  # the built-in topologies have etcd from 7501 up
@@ -27,8 +30,6 @@ def start_live_page() -> None:
 
     Call it before entering a network namespace. Later calls, also in child processes, do nothing.
     """
-    from loadtest.reports import live  # slow to import
-
     if _PORT_VARIABLE in os.environ:
         return
     with ExitStack() as stack:
@@ -41,9 +42,6 @@ def start_live_page() -> None:
 def start_console(stack: ExitStack, cluster_folder: Path | None = None) -> str:
     """Serve the console until `stack` closes or this process exits, and return its URL."""
     # The web server is slow to import.
-    from deploy.cli.console import PORT, is_port_free
-    from deploy.web.server import HOST
-
     port = next(filter(is_port_free, (PORT, *_SPARE_PORTS)))
     command = [sys.executable, "-m", "loadtest.cli.console", str(port), str(os.getpid())]
     if cluster_folder:

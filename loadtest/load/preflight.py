@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+lazy from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
+
 _TIMEOUT_S: Final = 1.0
 _ADVICE: Final = (
     "set KESSAI_TLS to the directory of a gateway certificate, which `kessai up` prints"
@@ -20,8 +22,6 @@ def certificate_problem(folder: str, endpoints: Iterable[str]) -> str:
     An empty `folder` means that there is no certificate.
     The first reachable endpoint decides. An unreachable cluster is left to the test itself.
     """
-    from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA  # slow to import
-
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

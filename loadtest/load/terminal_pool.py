@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 import gevent
 import gevent.lock
@@ -25,10 +25,8 @@ from loadtest.load.generator import GeneratorFailed
 from loadtest.load.plan import Failure, LoadPlan, Order, Progress, Stop
 from loadtest.load.request_stats import RequestFailed
 from loadtest.load.terminal_messages import Batch, Begin, Setup
-
-if TYPE_CHECKING:
-    from kessai_client.transport import ChannelPool
-    from loadtest.load.terminal_loop import Report
+lazy from kessai_client.transport import ChannelPool
+lazy from loadtest.load.terminal_loop import Report
 
 _CHILD_MODULE: Final = "loadtest.load.terminal_process"
 _READ_BYTES: Final = 1 << 18

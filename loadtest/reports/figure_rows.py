@@ -1,7 +1,7 @@
 """Each figure beside its limit, as the terminal and the pages show a drill or a load test."""
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from deploy.bilingual import BilingualText, same
 from loadtest.checkers import Finding
@@ -13,9 +13,7 @@ from loadtest.verdicts.checks import MeasuredCheck, Status
 from loadtest.verdicts.harms import count_harms
 from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.text import format_checked_value, format_limit, label_check
-
-if TYPE_CHECKING:
-    from loadtest.drills.verdict.result import RunResult
+lazy from loadtest.drills.verdict.result import RunResult
 
 
 class FigureRow(NamedTuple):

@@ -1,7 +1,7 @@
 """The conclusion of a load test, and the lines above it."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from deploy.bilingual import BilingualText, same
 from loadtest.evidence.losses import WRONG_PAYMENTS
@@ -27,9 +27,7 @@ from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.text import format_value, label_check, word_source
 from loadtest.verdicts.type_limits import SELECTORS, selects
 from loadtest.verdicts.words import phrase
-
-if TYPE_CHECKING:
-    from loadtest.drills.verdict.result import RunResult
+lazy from loadtest.drills.verdict.result import RunResult
 
 _NAMED_REFUSALS: Final = 3
 

@@ -1,7 +1,7 @@
 """The tables of types, ramp steps and baselines, for the terminal and the pages."""
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from deploy.bilingual import BilingualText, same
 from loadtest.client.request import TYPE_NAMES, Type
@@ -13,11 +13,9 @@ from loadtest.verdicts.metrics import LATENCIES, PERCENTILES, Metric
 from loadtest.verdicts.request_figures import ByType, RequestFigures
 from loadtest.verdicts.text import format_value
 from loadtest.verdicts.words import phrase
-
-if TYPE_CHECKING:
-    from loadtest.drills.verdict.baseline import Baseline
-    from loadtest.drills.verdict.ramp import RampStep
-    from loadtest.drills.verdict.result import RunResult
+lazy from loadtest.drills.verdict.baseline import Baseline
+lazy from loadtest.drills.verdict.ramp import RampStep
+lazy from loadtest.drills.verdict.result import RunResult
 
 _CONDITION_WORDS: Final = {
     Metric.ELAPSED_PERCENT: "step_cut_short",

@@ -1,7 +1,7 @@
 """Chooses the headline figures of a page. One that cannot apply is left out."""
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from deploy.bilingual import BilingualText
 from loadtest.checkers import Finding
@@ -20,9 +20,7 @@ from loadtest.verdicts.metrics import PERCENTILES, Metric
 from loadtest.verdicts.peak import LoadPeak
 from loadtest.verdicts.request_figures import sum_rates
 from loadtest.verdicts.text import BASELINE, format_limit, format_value
-
-if TYPE_CHECKING:
-    from loadtest.drills.verdict.result import RunResult
+lazy from loadtest.drills.verdict.result import RunResult
 
 
 class Tile(NamedTuple):

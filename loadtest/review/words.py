@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import UNSET
 
@@ -34,9 +34,7 @@ from loadtest.review.summary import (
     System,
 )
 from loadtest.review.yearly import contradictions
-
-if TYPE_CHECKING:  # it needs numpy, and the demo must run without that
-    from loadtest.availability.estimate import Estimate
+lazy from loadtest.availability.estimate import Estimate
 
 _TABLE: Final = read_words(Path(__file__).with_suffix(".toml"))
 _OPEN_ENDED: Final = {DowntimeEnd.REPAIR: "until_repair", DowntimeEnd.NEVER: "never_recovered"}

@@ -19,6 +19,7 @@ from loadtest.runs.run_export import RunExport, create_header, export_rows, try_
 from loadtest.runs.run_rows import RunKeys, RunRows
 from loadtest.runs.watch import POLL_INTERVAL_S, DrillFailed
 from node.postgres.errors import DatabaseError
+lazy from node.postgres import connection, snapshot  # needs an extra
 
 _REPLAY_TIMEOUT_S: Final = 60.0
 
@@ -71,8 +72,6 @@ def _list_servers(topology: Topology, node: NodeStatus) -> tuple[str, ...]:
 
 def _read_run(dsn: str, name: str, keys: RunKeys) -> Iterator[str]:
     """Yield the export of a run's rows, from one snapshot of a database server."""
-    from node.postgres import connection, snapshot  # psycopg is optional
-
     with connection.connect(dsn, primary=False) as server:
         server.execute(connection.USE_INDEX_ORDER)
         with snapshot.snapshot_on(server) as view:
@@ -84,8 +83,6 @@ def _export_servers(
     folder: Path, cluster: Cluster, names: tuple[str, ...], select: LineFilter, keys: RunKeys | None
 ) -> None:
     """Export the ledger of each database server. `names` begins with the primary."""
-    from node.postgres import connection, snapshot  # psycopg is optional
-
     topology = cluster.topology
     dsns = {each.name: topology.local_dsn(each) for each in topology.database_servers}
 

@@ -1,9 +1,6 @@
 """The client's exceptions. Only `OutcomeUnknownError` means that money may have moved."""
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from kessai_client.results import Receipt
+lazy from kessai_client.results import Receipt
 
 
 class KessaiError(Exception):

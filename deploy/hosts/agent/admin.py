@@ -28,6 +28,7 @@ from deploy.hosts.agent.system import (
     states,
     systemctl,
 )
+lazy from node.storage import StoreRefused, repair
 
 DATA_DIRECTORIES: Final = {"node": "disk", "etcd": "member"}
 """Where each kind of server keeps its data, within its state directory."""
@@ -192,8 +193,6 @@ def _switch_to_owner(folder: Path) -> None:
 
 def _repair_checksums(manifest: Manifest, name: str) -> str:
     """Repairs a stopped node's page checksums, and returns where the original data is kept."""
-    from node.storage import StoreRefused, repair  # no other action needs the storage engine
-
     data = _stopped_data_directory(manifest, name)
     if manifest.kinds[name] != "node" or not data.exists():
         raise AgentError(f"{name} has no ledger in {data}")

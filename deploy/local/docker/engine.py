@@ -13,16 +13,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
+
+lazy import docker
+lazy from docker.errors import DockerException
 
 from deploy.clusters import ClusterError
 from deploy.clusters.waiting import wait_for_process
 from deploy.local.tools import apt
 from deploy.local.tools.tool import Tool, ToolMissing, version_of
 from deploy.state import STATE
-
-if TYPE_CHECKING:
-    import docker
 
 FOLDER: Final = STATE / "docker"
 SUBNETS: Final = "198.18.128.0/17"
@@ -80,9 +80,6 @@ def check_local(client: docker.DockerClient) -> None:
 
 def connect(environment: Mapping[str, str] = os.environ) -> docker.DockerClient:
     """Connects to the Docker engine that `environment` selects. Raises `ClusterError`."""
-    import docker  # slow to import
-    from docker.errors import DockerException
-
     try:
         client = docker.from_env(timeout=300, environment=environment)
         client.ping()

@@ -7,7 +7,10 @@ import tempfile
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy import docker
+lazy from docker.errors import DockerException, ImageNotFound
 
 from coordinator.runtime.installation import BUILD_FILE, build_version
 from deploy.clusters import ClusterError
@@ -19,9 +22,6 @@ from deploy.local.tools import wheels
 from deploy.local.tools.apt import AptFailed, release
 from deploy.local.tools.tool import Tool
 from deploy.state import PROJECT
-
-if TYPE_CHECKING:
-    import docker
 
 PACKAGES: Final = frozenset(
     {"aetcd", "apsw", "cffi", "cryptography", "googleapis-common-protos", "grpcio"}
@@ -45,8 +45,6 @@ _mmdebstrap: Final = Tool(
 
 def build(client: docker.DockerClient, report: Callable[[str], None]) -> str:
     """Builds Kessai's Docker image unless cached, and returns its tag. Raises `ClusterError`."""
-    from docker.errors import DockerException, ImageNotFound  # slow to import
-
     binary = etcd.find(report=report)
     name = f"kessai:{_digest(binary)}"
     try:
@@ -122,8 +120,6 @@ def _digest(etcd: Path) -> str:
 
 def _bootstrap_base_image(client: docker.DockerClient, report: Callable[[str], None]) -> str:
     """Builds a minimal Docker base image with Python from apt packages."""
-    from docker.errors import ImageNotFound  # slow to import
-
     suite = _distribution_codename()
     name = f"kessai-debian:{suite}"
     try:

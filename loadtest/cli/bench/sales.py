@@ -15,6 +15,7 @@ from loadtest.bench.clusters import cluster_target
 from loadtest.bench.output import format_spread
 from loadtest.bench.rounds import interleave
 from loadtest.cli.machine_check import warn_if_busy
+lazy from loadtest.bench.sales import open_benchmark
 
 _VIEWS: Final = 25
 
@@ -52,8 +53,6 @@ def bench_sales(
     Times one merchant's day at each size, and payments with and without page views.
     """
     extras.require("merchants")
-    from loadtest.bench.sales import open_benchmark
-
     warn_if_busy()
     log, sites, cold, ratios = partial(click.echo, err=True), {}, {}, []
     with cli_errors(), ExitStack() as first, ExitStack() as others:
