@@ -15,7 +15,6 @@ from typing import ClassVar, Final, NoReturn, Self
 
 from deploy.clusters import ClusterError
 from deploy.clusters.clock import Clock
-from deploy.clusters.clock import T as T
 lazy from deploy.clusters.cluster_status import ClusterStatus
 lazy from deploy.clusters.node_client import NodeStatus
 lazy from deploy.topology import Topology

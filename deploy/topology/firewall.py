@@ -37,8 +37,12 @@ class Firewall(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             ipaddress.ip_network(each)
             for each in (*LOOPBACK_NETWORKS, *cluster_addresses, *self.exempt)
         ]
-        ipv4 = ipaddress.collapse_addresses(each for each in networks if each.version == 4)
-        ipv6 = ipaddress.collapse_addresses(each for each in networks if each.version == 6)
+        ipv4 = ipaddress.collapse_addresses(
+            each for each in networks if isinstance(each, ipaddress.IPv4Network)
+        )
+        ipv6 = ipaddress.collapse_addresses(
+            each for each in networks if isinstance(each, ipaddress.IPv6Network)
+        )
         rate = self.new_connections_per_s
         burst = max(1, round(rate * BURST_S))
         # kessai-node@.service removes the table by this name.

@@ -39,7 +39,9 @@ def _parse_network(text: str) -> str:
         with suppress(ValueError):
             network = ipaddress.ip_network(clean(text).removeprefix("[").removesuffix("]"))
             # `ss` shows gRPC's IPv4 clients as [::ffff:a.b.c.d], but no packet has that address.
-            if network.version == 6 and (ipv4 := network.network_address.ipv4_mapped):
+            if isinstance(network, ipaddress.IPv6Network) and (
+                ipv4 := network.network_address.ipv4_mapped
+            ):
                 return f"{ipv4}/{network.prefixlen - _IPV4_MAPPED_PREFIX_BITS}"
             return str(network)
     raise InputError(f"expected {_NETWORK}, not {quote(text)}")

@@ -7,7 +7,7 @@ where a fault file is configured: every read and write then goes through Python,
 import errno
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Buffer, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -191,7 +191,7 @@ class _FaultyFile(apsw.VFSFile):
             self._faults.before_read()
         return super().xRead(amount, offset)
 
-    def xWrite(self, data: object, offset: int) -> None:
+    def xWrite(self, data: Buffer, offset: int) -> None:
         """Write to the file, unless a write fault is injected."""
         with _as_sqlite_errors():
             self._faults.before_write()
