@@ -12,9 +12,6 @@ on:
 permissions:
   contents: read
 
-env:
-  KESSAI_PYTHON: python # otherwise the launcher takes the newest one on the runner
-
 jobs:
   check:
     runs-on: ubuntu-24.04
@@ -25,16 +22,12 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.15"
+          python-version-file: .python-version
       - run: ./kessai check
 
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -42,7 +35,7 @@ jobs:
           fetch-depth: 0 # tests run the code of earlier releases
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: ./kessai test
 
   soak:
@@ -55,7 +48,7 @@ jobs:
           fetch-depth: 0 # tests run the code of earlier releases
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.15"
+          python-version-file: .python-version
       - name: Allow the user namespaces of network drills
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: ./kessai soak --ci
@@ -64,21 +57,21 @@ jobs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    env:
-      # The test hosts need root and the distribution's Python.
-      KESSAI_PYTHON: /usr/bin/python3
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
           fetch-depth: 0 # tests run the code of earlier releases
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: KESSAI_EXTRAS=all ./kessai --version
       - name: Run today's shard
         run: |
           count=$(.venv/bin/python -c 'from tests.soak_shards import SHARDS; print(len(SHARDS))')
           day=$(($(date +%s) / 86400))
           shard=$((2 + day % (count - 1))) # the job `soak` has shard 1
-          sudo --preserve-env=KESSAI_PYTHON ./kessai soak --all --shard "$shard"
+          sudo ./kessai soak --all --shard "$shard" # the test hosts need root
       - name: Keep the evidence of a failure
         if: failure()
         uses: actions/upload-artifact@v6
@@ -91,17 +84,13 @@ jobs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     timeout-minutes: 15
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.15"] # some pins depend on the version
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: python -m pip install pip-audit
       - name: Audit every lock file
-        run: git ls-files '*.lock' | xargs -t -n 1 pip-audit --disable-pip --require-hashes -r
+        run: git grep -l -e --hash= -- '*.lock' | xargs -t -n 1 pip-audit --disable-pip --require-hashes -r

@@ -21,13 +21,9 @@ case "$*" in
     -V) echo "Python $(cat "$FAKE/version")" ;;
     "-c import ensurepip, venv") test ! -e "$FAKE/no-venv" ;;
     *base_prefix*) tail -n 1 "$0" ;;
-    *"kessai.py locale") echo "$LC_ALL" ;;
     *"kessai.py path") echo "${PYTHONPATH-unset} $KESSAI_PYTHONPATH" ;;
-    *"(3, 16)"*) test ! -e "$FAKE/untested" ;;
     -c*) test ! -e "$FAKE/too-old" ;;
-    "-m venv "*)
-        mkdir -p "$3/bin" && cp "$0" "$3/bin/python"
-        echo "executable = $0" >"$3/pyvenv.cfg" ;;
+    "-m venv "*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python" ;;
     *deploy.packages*)
         test ! -e .venv/kessai-packages || exit 0
         echo "pip at work" >&2
@@ -41,7 +37,7 @@ esac
 TOOLS = (
     *("cat", "cut", "dirname", "env", "flock", "grep", "head", "id", "mkdir", "mv", "readlink"),
     *("rm", "sh", "sha256sum", "tail", "true", "cp", "printf", "sleep", "test"),
-    *("locale", "sed", "uname"),
+    *("sed", "uname"),
 )
 
 
@@ -60,8 +56,8 @@ class Checkout:
         (self.root / "proto" / "build_hook.py").write_text("")
         (self.root / "proto" / "a.proto").write_text("")
         (self.fake / "bin").mkdir(parents=True)
-        (self.fake / "version").write_text("3.11.2")
-        self.program("python3.11", PYTHON)
+        (self.fake / "version").write_text("3.15.1")
+        self.program("python3", PYTHON)
         for tool in TOOLS:
             (self.fake / "bin" / tool).symlink_to(str(shutil.which(tool)))
 
@@ -120,7 +116,7 @@ def test_launcher_installs_on_first_run_then_runs_the_command(checkout: Checkout
     status, out, err = checkout.run("status", "--json", "two words")
     assert (status, out) == (0, "ran: status --json two words\n")
     assert [line.partition(" (")[0] for line in err.splitlines()] == [
-        "kessai: creating .venv with Python 3.11.2",
+        "kessai: creating .venv with Python 3.15.1",
         "pip at work",
         "kessai: generating gRPC stubs and installing kessai",
         "kessai: ready",
@@ -150,7 +146,7 @@ def test_launcher_rebuilds_only_the_parts_whose_inputs_changed(
 ) -> None:
     """`./kessai` recreates the virtualenv only for changes that need it, else just reinstalls."""
     if changed == "a new Python":
-        (installed.fake / "version").write_text("3.11.9")
+        (installed.fake / "version").write_text("3.15.2")
     elif changed == "its place":
         installed.root = installed.root.rename(installed.root.with_name("elsewhere"))
     else:
@@ -220,36 +216,24 @@ def test_launcher_rebuilds_the_virtualenv_once_when_kessai_python_changes(instal
     assert "another build" in (installed.root / ".venv" / "bin" / "python").read_text()
 
 
-def test_first_run_takes_the_newest_python(checkout):
-    checkout.program("python3.15", PYTHON + "# the newest\n")
+def test_python3_15_is_preferred_to_python3(checkout):
+    checkout.program("python3.15", PYTHON + "# by its version\n")
     assert checkout.run()[0] == 0
-    assert "the newest" in (checkout.root / ".venv" / "bin" / "python").read_text()
+    assert "by its version" in (checkout.root / ".venv" / "bin" / "python").read_text()
 
 
-@pytest.mark.parametrize("is_removed", [False, True])
-def test_update_keeps_the_python_of_the_virtualenv_while_it_exists(installed, is_removed):
-    installed.program("python3.15", PYTHON + "# the newest\n")
-    if is_removed:
-        (installed.fake / "bin" / "python3.11").unlink()
-    (installed.root / "deploy" / "requirements.lock").write_text("one==2 --hash=sha256:0\n")
-    status, _, err = installed.run()
-    assert status == 0
-    assert err.startswith("kessai: creating .venv")
-    assert ("the newest" in (installed.root / ".venv" / "bin" / "python").read_text()) == is_removed
+def test_python3_is_used_if_python3_15_is_an_inactive_shim(checkout):
+    checkout.program("python3.15", "#!/bin/sh\nexit 127\n")
+    assert checkout.run("demo")[:2] == (0, "ran: demo\n")
 
 
 def test_launcher_rejects_an_invalid_kessai_python_and_keeps_the_virtualenv(installed):
     installed.env["KESSAI_PYTHON"] = "pyhton"
     status, _, err = installed.run()
-    assert (status, err) == (1, "kessai: KESSAI_PYTHON=pyhton is not Python 3.11 or later\n")
+    assert status == 1
+    assert err.startswith("kessai: Kessai needs Python 3.15, and pyhton is missing: ")
     del installed.env["KESSAI_PYTHON"]
     assert installed.run("pay") == (0, "ran: pay\n", "")
-
-
-@pytest.mark.parametrize("locale", ["C", "POSIX", "xx_XX.UTF-8"])
-def test_an_ascii_locale_is_replaced_with_utf8(checkout, locale):
-    checkout.env["LC_ALL"] = locale
-    assert checkout.run("locale")[1] == "C.UTF-8\n"
 
 
 def test_launcher_reports_missing_flock_or_a_non_linux_system(checkout):
@@ -267,11 +251,15 @@ def test_launcher_advises_google_chrome_on_ubuntu_instead_of_installing_chromium
     assert "tests.soak" in installed.calls()
 
 
-def test_launcher_lists_the_supported_pythons_when_none_is_found(checkout: Checkout) -> None:
-    (checkout.fake / "too-old").touch()
-    status, out, err = checkout.run()
-    assert (status, out) == (1, "")
-    assert err == "kessai: no Python 3.11 or later on PATH: install one, or set KESSAI_PYTHON\n"
+def test_older_python_gets_one_sentence_and_its_virtualenv_is_kept(installed):
+    (installed.fake / "too-old").touch()
+    (installed.fake / "version").write_text("3.11.2")
+    installed.env["SUDO_UID"] = "1000"
+    status, out, err = installed.run("demo")
+    assert (status, out, err.count("\n")) == (1, "", 1)
+    assert "needs Python 3.15, and python3 is Python 3.11.2" in err
+    assert "deploy.ownership" not in installed.calls(), "an older Python cannot parse it"
+    assert (installed.root / ".venv" / "kessai-packages").exists()
 
 
 def test_check_command_runs_every_linter_and_fails_if_any_fails(installed: Checkout) -> None:
@@ -318,27 +306,11 @@ def test_offline_launcher_runs_commands_and_never_deletes_its_environment(instal
 def test_neither_the_log_nor_a_message_holds_a_credential(checkout, status):
     urls = "http://ci:secret@mirror/a http://mirror/secret/a 'https://mirror?key=secret' refused"
     step = f'''    "-m pip "*) echo "{urls}"; exit {status} ;;\nesac'''
-    checkout.program("python3.11", PYTHON.replace("esac", step))
+    checkout.program("python3", PYTHON.replace("esac", step))
     code, _, err = checkout.run("demo")
     log = (checkout.root / ".kessai" / "install.log").read_text()
     assert (code, log.count("mirror"), "refused" in err) == (status, 3, bool(status))
     assert "secret" not in log + err
-
-
-def test_environment_of_an_earlier_release_keeps_every_extra(installed):
-    (installed.root / ".venv" / "kessai-packages").unlink()
-    (installed.root / "deploy" / "requirements.lock").write_text("one==2 --hash=sha256:0\n")
-    installed.run("pay")
-    assert "-m deploy.packages all" in installed.calls()
-
-
-def test_newer_python_gets_one_warning_and_is_used(checkout):
-    (checkout.fake / "untested").touch()
-    (checkout.fake / "version").write_text("3.16.0")
-    status, out, err = checkout.run("demo")
-    assert (status, out) == (0, "ran: demo\n")
-    assert "Python 3.16.0 is untested" in err
-    assert checkout.run("demo")[2] == ""
 
 
 def test_failed_installation_under_sudo_is_handed_back(checkout):
