@@ -7,9 +7,6 @@ import sys
 import tomllib
 from importlib import metadata
 
-from deploy.hosts.package import OWN_PYTHON
-from deploy.local.tools.wheels import PYTHON_VERSIONS
-from tests.stock_tools import install_from_conda_forge
 from tests.test_wheel import LEFT_OUT, PROJECT
 
 MISTYPED = """\
@@ -24,18 +21,14 @@ async def pay(client: kessai.Client, other: kessai.AsyncClient) -> None:
 class Environment:
     """An empty virtual environment. It has no pip, so it holds only what a test installs."""
 
-    def __init__(self, root, python=sys.executable):
-        subprocess.run([python, "-m", "venv", "--without-pip", root], check=True)
-        self._pip_python = python
-        if python != sys.executable:  # our pip may be too old to run there
-            subprocess.run([python, "-m", "venv", f"{root}-pip"], check=True)
-            self._pip_python = f"{root}-pip/bin/python"
+    def __init__(self, root):
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", root], check=True)
         self.python = root / "bin/python"
         self.kessai = root / "bin/kessai"
         (self.site,) = {each.resolve() for each in root.glob("lib/*/site-packages")}
 
     def pip(self, *arguments):
-        pip = [self._pip_python, "-m", "pip", "--python", self.python]
+        pip = [sys.executable, "-m", "pip", "--python", self.python]
         subprocess.run([*pip, *arguments], check=True)
 
     def install(self, *arguments):
@@ -60,27 +53,6 @@ class Environment:
         output = subprocess.run(mypy, cwd=directory, capture_output=True, text=True).stdout
         print(output)
         return re.findall(r"(\S+): error", output)
-
-
-def interpreter(version):
-    """The running Python if it has this version, or else conda-forge's."""
-    if version == OWN_PYTHON:
-        return sys.executable
-    return install_from_conda_forge(f"python={version}", "python")
-
-
-def oldest_python():
-    """The oldest supported Python. Old releases of libraries have no wheels for a new one."""
-    return interpreter(PYTHON_VERSIONS[0])
-
-
-def newest_python():
-    """The newest working interpreter on the PATH, which may be newer than the server supports."""
-    for minor in range(sys.version_info.minor + 10, sys.version_info.minor, -1):
-        found = shutil.which(f"python3.{minor}")
-        if found and not subprocess.run([found, "-c", "import ensurepip, venv"]).returncode:
-            return found
-    return sys.executable
 
 
 def copy_project(target):

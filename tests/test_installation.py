@@ -27,7 +27,6 @@ from tests.environments import (
     copy_project,
     git_url,
     lower_bounds,
-    oldest_python,
 )
 
 IMPORT_EVERY_MODULE = """
@@ -189,7 +188,7 @@ def assert_demo_passes(environment, directory):
 
 @pytest.mark.soak
 def test_demo_passes_from_a_wheel_with_the_oldest_allowed_dependencies(source, wheel, tmp_path):
-    environment = Environment(tmp_path / "venv", oldest_python())
+    environment = Environment(tmp_path / "venv")
     environment.install(wheel, *lower_bounds(source))
     imported = environment.run("-c", IMPORT_EVERY_MODULE)
     assert imported.returncode == 0

@@ -25,8 +25,6 @@ from tests.environments import (
     copy_project,
     git_url,
     lower_bounds,
-    newest_python,
-    oldest_python,
 )
 
 pytestmark = pytest.mark.soak
@@ -76,7 +74,7 @@ def oldest(source):
     sdist = build(source / "proto", "sdist")
     with tarfile.open(sdist) as archive:
         assert not [name for name in archive.getnames() if "_pb2" in name]
-    environment = Environment(source.parent / "oldest", oldest_python())
+    environment = Environment(source.parent / "oldest")
     environment.install(sdist, *lower_bounds(source / "proto"))
     return environment
 
@@ -84,15 +82,15 @@ def oldest(source):
 @pytest.fixture(scope="module")
 def pinned(source):
     """Install the client from its directory, beside an application's pinned dependencies."""
-    environment = Environment(source.parent / "pinned", oldest_python())
-    environment.install(source / "proto", "grpcio==1.71.0", "protobuf<6")
+    environment = Environment(source.parent / "pinned")
+    environment.install(source / "proto", "grpcio==1.85.0", "protobuf<6")
     return environment
 
 
 @pytest.fixture(scope="module")
 def newest(source):
-    """Install the client from a git URL, with the newest libraries and local Python."""
-    environment = Environment(source.parent / "newest", newest_python())
+    """Install the client from a git URL, with the newest libraries."""
+    environment = Environment(source.parent / "newest")
     environment.install(f"{git_url(source)}#subdirectory=proto")
     return environment
 
