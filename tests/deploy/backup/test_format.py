@@ -143,7 +143,9 @@ def test_restore_accepts_an_unencrypted_snapshot_file(backup, tmp_path):
 @pytest.mark.parametrize("keys_set", [{}, {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": ""}])
 def test_s3_target_without_access_keys_needs_an_explicit_opt_in(keys_set, monkeypatch):
     created = []
-    monkeypatch.setattr("obstore.store.S3Store", lambda bucket, **options: created.append(bucket))
+    monkeypatch.setattr(
+        "deploy.backup.s3.S3Store", lambda bucket, **options: created.append(bucket)
+    )
     for name, value in keys_set.items():
         monkeypatch.setenv(name, value)
     assert "--instance-credentials" in kessai("backup", "list", "s3://bucket/prod").output
@@ -157,7 +159,7 @@ def test_s3_target_without_access_keys_needs_an_explicit_opt_in(keys_set, monkey
     ["AWS_ENDPOINT_URL=http://127.0.0.1:99999", "AWS_REGION=a b", "AWS_SESSION_TOKEN=a\r"],
 )
 def test_malformed_s3_environment_variable_is_rejected_by_name(setting, monkeypatch):
-    monkeypatch.setattr("obstore.store.S3Store", None)
+    monkeypatch.setattr("deploy.backup.s3.S3Store", None)
     for each in ("AWS_ACCESS_KEY_ID=a", "AWS_SECRET_ACCESS_KEY=b", setting):
         name, value = each.split("=")
         monkeypatch.setenv(name, value)
