@@ -5,7 +5,6 @@
 - `main` is the command line.
 """
 
-import locale
 import os
 import sys
 from importlib import import_module
@@ -35,18 +34,6 @@ def _load(module: str) -> ModuleType:
     return import_module(module)
 
 
-def _restart_in_locale_encoding() -> None:
-    """Leave UTF-8 mode, Python 3.15's default, if the locale has an encoding such as EUC-JP.
-
-    The arguments, the environment and the streams are set up at start, so that needs a restart.
-    """
-    is_chosen = os.getenv("PYTHONUTF8") == "1" or "utf8" in sys._xoptions
-    is_covered_by_utf8 = locale.getencoding() in ("UTF-8", "ANSI_X3.4-1968")
-    if sys.flags.utf8_mode and not is_chosen and not is_covered_by_utf8:
-        os.environ["PYTHONUTF8"] = "0"  # for child processes; under -I, only the option counts
-        os.execv(sys.executable, [sys.executable, "-X", "utf8=0", *sys.orig_argv[1:]])
-
-
 def _run_command() -> None:
     """Run the `kessai` command, even if an application's `node` or `deploy` is on the path."""
     if (system := sys.platform) != "linux":
@@ -54,7 +41,6 @@ def _run_command() -> None:
         remedy = "run it in a Linux container or VM, or under WSL on Windows"
         print(f"Error: Kessai needs Linux, not {name}: {remedy}.", file=sys.stderr)
         sys.exit(2)
-    _restart_in_locale_encoding()
     if not _location("kessai_client"):
         print(f"Error: {_CLIENT_MISSING}", file=sys.stderr)
         sys.exit(2)

@@ -12,7 +12,12 @@ from typing import Any, Final, NamedTuple
 import click
 
 from deploy.cli.language import language_option, tr
-from deploy.cli.streams import requiring_output, substitute_unencodable, survive_write_errors
+from deploy.cli.streams import (
+    refuse_misread_arguments,
+    requiring_output,
+    substitute_unencodable,
+    survive_write_errors,
+)
 from deploy.ownership import permission_advice
 
 _FIRST_TITLE: Final = ("Start here", "はじめに")
@@ -89,6 +94,7 @@ class RootGroup(click.Group):
         """Prepare the output streams before anything is printed, which may be the help."""
         survive_write_errors()
         substitute_unencodable()
+        refuse_misread_arguments(args)
         return super().parse_args(ctx, args)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

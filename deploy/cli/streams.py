@@ -2,10 +2,11 @@
 
 import codecs
 import io
+import locale
 import os
 import select
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TextIO
 
@@ -35,6 +36,13 @@ def _substitute(problem: UnicodeError) -> tuple[str | bytes, int]:
     if ord(character) in _UNDECODED_BYTES and is_byte_based:  # a file name in another encoding
         return os.fsencode(character), end
     return _IN_ASCII.get(character, "?"), end
+
+
+def refuse_misread_arguments(arguments: Iterable[str]) -> None:
+    """Raise a usage error if Python has read as UTF-8 what was typed in another encoding."""
+    encoding = _legacy_encoding()
+    if encoding and sys.flags.utf8_mode and not all(map(str.isascii, arguments)):
+        raise click.UsageError(f"to give an argument in {encoding}, set PYTHONUTF8=0")
 
 
 def survive_write_errors() -> None:
@@ -73,7 +81,14 @@ def _reopen(stream: TextIO | None) -> TextIO:
         stream.flush()
     # No BufferedWriter: if Ctrl-C arrived just after a write, it would write those bytes again.
     output = _Output(stream.fileno(), "w", closefd=False)
-    return io.TextIOWrapper(output, stream.encoding, stream.errors, line_buffering=True)
+    encoding = _legacy_encoding() or stream.encoding
+    return io.TextIOWrapper(output, encoding, stream.errors, line_buffering=True)
+
+
+def _legacy_encoding() -> str | None:
+    """Return the locale's encoding if UTF-8, which Python uses in every locale, differs from it."""
+    encoding = locale.getencoding()
+    return None if encoding in ("UTF-8", "ANSI_X3.4-1968") else encoding
 
 
 class _Output(io.FileIO):

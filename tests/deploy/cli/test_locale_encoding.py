@@ -56,13 +56,19 @@ def test_text_is_printed_in_the_encoding_of_the_locale(run_in_euc_jp, start):
     assert "リーダー" in done.stdout.decode("euc-jp", errors="replace")
 
 
-def test_utf8_mode_is_kept_if_the_user_asks_for_it(run_in_euc_jp):
-    done = run_in_euc_jp("drill", "list", "--lang", "ja", PYTHONUTF8="1")
+def test_c_locale_prints_utf8(run_in_euc_jp):
+    done = run_in_euc_jp("drill", "list", "--lang", "ja", LC_ALL="C")
     assert "リーダー" in done.stdout.decode("utf-8")
 
 
-def test_argument_is_read_in_the_encoding_of_the_locale(run_in_euc_jp, tmp_path):
-    table = "time,service,お支払額\n2026-12-26 10:00:00,credit,1200\n"
+@pytest.mark.parametrize("heading", ["お支払額", "多"])  # the second is valid UTF-8 too
+def test_argument_in_euc_jp_is_refused_until_the_advice_is_followed(
+    run_in_euc_jp, tmp_path, heading
+):
+    table = f"time,service,{heading}\n2026-12-26 10:00:00,credit,1200\n"
     (tmp_path / "pos.csv").write_text(table, encoding="utf-8")
-    done = run_in_euc_jp("validate", "pos.csv", "--map", "column.amount=お支払額")
+    arguments = ("validate", "pos.csv", "--map", f"column.amount={heading}")
+    refused = run_in_euc_jp(*arguments)
+    assert (refused.returncode, b"set PYTHONUTF8=0" in refused.stderr) == (2, True)
+    done = run_in_euc_jp(*arguments, PYTHONUTF8="0")
     assert done.returncode == 0, done.stdout + done.stderr
