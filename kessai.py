@@ -13,7 +13,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 _SERVER_PACKAGES: Final = ("coordinator", "deploy", "loadtest", "node")
-_LIBRARIES: Final = ("kessai_client.system", "kessai_client.api")  # only the last imports gRPC
+_LIBRARIES: Final = ("kessai_client.system", "kessai_client")
 _CLIENT_MISSING: Final = (
     "Kessai's packages kessai_client and kessai_wire are missing. Uninstalling kessai-client "
     "removes them, because both distributions contain them. Run `pip uninstall kessai`, then "
@@ -59,7 +59,7 @@ def _run_command() -> None:
 
 
 if TYPE_CHECKING:
-    from kessai_client.api import *  # noqa: F403
+    from kessai_client import *  # noqa: F403
     from kessai_client.system import *  # noqa: F403
     from loadtest.cli.main import main as main
 else:

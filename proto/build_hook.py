@@ -22,7 +22,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 SOURCES: Final = Path(__file__).resolve().parent
 PACKAGE: Final = "kessai_wire"
-OLDEST_GRPCIO: Final = "1.84.0"
+OLDEST_GRPCIO: Final = "1.84"
 """The lower bound in proto/pyproject.toml, on which a soak test calls the service stubs."""
 
 _GRPCIO_CHECK: Final = re.compile(r"^(GRPC_GENERATED_VERSION = ).*$", re.MULTILINE)

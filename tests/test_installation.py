@@ -13,7 +13,7 @@ import pytest
 
 import kessai
 import kessai_client
-from kessai_client import api, system
+from kessai_client import system
 from kessai_client.installation import warn_if_installed_twice
 from kessai_wire import settlement_pb2_grpc, validation, values
 from loadtest.client import system as earlier_path
@@ -56,9 +56,8 @@ def project_table(directory):
 
 
 def test_kessai_and_kessai_client_export_every_public_name():
-    assert kessai_client.__all__ == api.__all__
-    for name in api.__all__:
-        assert getattr(kessai_client, name) is getattr(kessai, name) is getattr(api, name)
+    for name in kessai_client.__all__:
+        assert getattr(kessai_client, name) is getattr(kessai, name)
     assert not hasattr(kessai_client, "Missing")
 
 
@@ -67,7 +66,7 @@ def test_kessai_exports_the_classes_of_a_system_file_beside_the_clients_names():
         assert getattr(kessai, name) is getattr(system, name)
     for name in ("Commands", "Outcome", "Payment", "Reply", "System"):
         assert getattr(kessai, name) is getattr(earlier_path, name)
-    assert sorted(kessai.__all__) == sorted({*api.__all__, *system.__all__, "main"})
+    assert sorted(kessai.__all__) == sorted({*kessai_client.__all__, *system.__all__, "main"})
     assert not hasattr(kessai, "ClassVar")
 
 

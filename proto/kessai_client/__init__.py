@@ -1,4 +1,4 @@
-"""The client library: `from kessai_client import Client`. `api` lists the public names.
+"""The client library: `from kessai_client import Client`.
 
 `client` and `aio` are the journaled API, over the operations in `session`; `gateway` is the API
 without a journal, over those in `stateless`. Both run on a `connection`, route their calls with
@@ -10,26 +10,58 @@ on retries without I/O, and `transport` and `journal` do the I/O.
 The public names load on first use, so that importing a module without I/O does not import gRPC.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING
-
 from kessai_client.installation import warn_if_installed_twice
+lazy from kessai_client.aio import AsyncClient
+lazy from kessai_client.client import Client
+lazy from kessai_client.exceptions import (
+    ArchivedError,
+    ConfigurationError,
+    DeclinedError,
+    InvalidRequestError,
+    JournalError,
+    KessaiError,
+    OutcomeUnknownError,
+    RejectedError,
+    TotalsMismatchError,
+    UnavailableError,
+)
+lazy from kessai_client.gateway import AsyncGateway, Gateway
+lazy from kessai_client.request import CardWrite, Dcc, Request, Total, Type
+lazy from kessai_client.results import Receipt, Transaction
+lazy from kessai_client.retry import RetryPolicy
+lazy from kessai_client.stateless import new_daily_close, new_transaction
+lazy from kessai_client.transaction_options import PaymentOptions, TransactionOptions
+lazy from kessai_wire.values import Service, State
 
-if TYPE_CHECKING:
-    from kessai_client.api import *  # noqa: F403
-else:
-
-    def __getattr__(name: str) -> object:
-        """Import a public name from `kessai_client.api` on first use."""
-        # Python also looks here for a submodule before it imports one, so not every name may load.
-        if name == "__all__" or name[:1].isupper() or name.startswith("new_"):
-            api = import_module("kessai_client.api")
-            if hasattr(api, name):
-                return getattr(api, name)
-        raise AttributeError(f"module 'kessai_client' has no attribute {name!r}")
-
-    def __dir__() -> list[str]:
-        return [*globals(), *__getattr__("__all__")]
-
+__all__ = [
+    "ArchivedError",
+    "AsyncClient",
+    "AsyncGateway",
+    "CardWrite",
+    "Client",
+    "ConfigurationError",
+    "Dcc",
+    "DeclinedError",
+    "Gateway",
+    "InvalidRequestError",
+    "JournalError",
+    "KessaiError",
+    "OutcomeUnknownError",
+    "PaymentOptions",
+    "Receipt",
+    "RejectedError",
+    "Request",
+    "RetryPolicy",
+    "Service",
+    "State",
+    "Total",
+    "TotalsMismatchError",
+    "Transaction",
+    "TransactionOptions",
+    "Type",
+    "UnavailableError",
+    "new_daily_close",
+    "new_transaction",
+]
 
 warn_if_installed_twice()
