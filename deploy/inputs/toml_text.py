@@ -1,9 +1,4 @@
-"""Parses TOML that was typed with an input method or pasted from a document.
-
-Look-alike characters are replaced outside strings and comments, where valid TOML never has them, so
-a valid document keeps its meaning. Line numbers do not change. `tomllib` does the parsing,
-because `tomllib` reads TOML 1.1 only from Python 3.15, and a file must be valid on every host.
-"""
+"""Parses users' TOML with `tomllib`, and explains its errors."""
 
 import re
 import tomllib
@@ -12,32 +7,24 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Any, Final
 
-from deploy.inputs.values import InputError, quote, to_ascii
+from deploy.inputs.values import InputError, quote
 
 MAX_DEPTH: Final = 16
 """Limit for nested brackets and for the parts of a dotted key. `tomllib` recurses on the first and
 takes quadratic time on the second."""
 
 # Closing quotes are optional so that the scan is linear. `tomllib` reports the missing ones.
-# `(?>(?:...)*)` stands for `(?:...)*+`, which matches wrongly in Debian 12's Python 3.11.2.
 _TOKEN: Final = re.compile(
     r"""
-      (?P<comment> [#＃] [^\n]* )
-    | (?P<string>
-          "{3} (?>(?: [^"\\] | \\[\s\S] | "(?!"") )*) "{0,5}
-        | '{3} (?>(?: [^'] | '(?!'') )*) '{0,5}
-        | " (?>(?: [^"\\\n] | \\. )*) "?
-        | ' [^'\n]* '? )
-    | (?P<long> [“”＂]{3} (?P<long_text> (?>(?: (?![“”＂]{3}) [\s\S] )*) ) (?P<long_end> .{3} )? )
-    | (?P<double> [“”＂] (?P<double_text> (?>(?: [^“”＂"\\\n] | \\. )*) )
-        (?P<double_end> [“”＂"] )? )
-    | (?P<single> [‘’＇] (?P<single_text> [^‘’＇'\n]* ) (?P<single_end> [‘’＇'] )? )
-    | (?P<syntax> [^#＃"'“”＂‘’＇]+ )
+      \# [^\n]*
+    | "{3} (?: [^"\\] | \\[\s\S] | "(?!"") )*+ "{0,5}
+    | '{3} (?: [^'] | '(?!'') )*+ '{0,5}
+    | " (?: [^"\\\n] | \\. )*+ "?
+    | ' [^'\n]* '?
+    | (?P<syntax> [^#"']+ )
     """,
     re.VERBOSE,
 )
-_QUOTES: Final = {"long": '"""', "double": '"', "single": "'"}
-_FENCE: Final = re.compile(r"^[ \t]*(?:`{3,}|~{3,})[ \w]*$", re.MULTILINE)
 _BACKSLASH_HINT: Final = "put text with backslashes in single quotes"
 _HINTS: Final = (
     (r"= *\d{4}[-/.年]\d\d?[-/.月]", 'put a date in quotes: "2017-05-29" or "2017-05-29 03:00"'),
@@ -46,6 +33,7 @@ _HINTS: Final = (
     (r"= *\d+,\d", "write a number without commas, such as 1000 or 2.5"),
     (r"= *(?:True|False|TRUE|FALSE)\b", "write true and false in lower case"),
     (r'= *"[^"]*\\', _BACKSLASH_HINT),
+    (r"^(?:```|~~~)", "delete the Markdown fences around the file"),
 )
 
 
@@ -55,12 +43,11 @@ class DottedThousands(float):
 
 def parse(text: str) -> dict[str, Any]:
     """Parse a TOML document. Raises `InputError` with the offending line."""
-    normal = _normalise(text)
-    syntax = _syntax(normal)
+    syntax = _syntax(text)
     _check_nesting_depth(syntax)
-    _refuse_likely_mistakes(normal, syntax)
+    _refuse_likely_mistakes(text, syntax)
     try:
-        return tomllib.loads(normal, parse_float=_parse_float)
+        return tomllib.loads(text, parse_float=_parse_float)
     except tomllib.TOMLDecodeError as problem:
         raise InputError(f"is not TOML: {_explain_syntax_error(problem)}") from problem
     except ValueError as problem:  # Python's limit on the length of an integer
@@ -72,13 +59,12 @@ def find_line(text: str, key: str) -> int | None:
 
     `tomllib` keeps no positions, so this searches for the shortest prefix that has the key.
     """
-    normal = _normalise(text)
-    ends = [*_statement_ends(normal), len(normal)]
-    index = bisect_left(ends, True, key=lambda end: _has_key(tomllib.loads(normal[:end]), key))
+    ends = [*_statement_ends(text), len(text)]
+    index = bisect_left(ends, True, key=lambda end: _has_key(tomllib.loads(text[:end]), key))
     if index == len(ends):
         return None
     start = ends[index - 1] if index else 0
-    return normal.count("\n", 0, start) + 1
+    return text.count("\n", 0, start) + 1
 
 
 def _statement_ends(text: str) -> Iterator[int]:
@@ -103,21 +89,6 @@ def _has_key(table: dict[str, Any], key: str) -> bool:
 def _parse_float(text: str) -> float:
     """Parses a TOML float, and marks one such as `1.000` that may mean a thousand."""
     return DottedThousands(text) if re.fullmatch(r"[+-]?[1-9]\d{0,2}\.000", text) else float(text)
-
-
-def _normalise(text: str) -> str:
-    """Replaces typographic quotes and full-width syntax in TOML text with their ASCII forms."""
-
-    def replace(token: re.Match[str]) -> str:
-        """Converts one TOML token's typographic quotes or full-width characters to ASCII."""
-        kind = token.lastgroup or ""
-        if mark := _QUOTES.get(kind):
-            return mark + token[f"{kind}_text"] + (mark if token[f"{kind}_end"] else "")
-        if kind == "syntax":
-            return _FENCE.sub("", to_ascii(token[0]).replace("、", ","))
-        return f"#{token[0][1:]}" if kind == "comment" else token[0]
-
-    return _TOKEN.sub(replace, text)
 
 
 def _syntax(text: str) -> str:
@@ -164,8 +135,20 @@ def _explain_syntax_error(problem: tomllib.TOMLDecodeError) -> str:
     # Between the lines of an inline table, the fault is a missing comma or brace further up.
     is_between_lines = is_at_end or not before.rpartition("\n")[2].strip()
     table_line = _find_open_table(before) if is_between_lines else None
-    hint = _syntax_error_hint(problem.msg, line[:200], table_line)
+    # The whole document decides what is inside a string, because one can span lines.
+    odd = re.search(r"[^\t -~]", _syntax(text).split("\n")[number - 1])
+    if not odd and line.count('"') % 2:  # a curly quote has left the string open
+        odd = re.search("[“”]", line)
+    hint = (
+        _name_character(odd[0]) if odd else _syntax_error_hint(problem.msg, line[:200], table_line)
+    )
     return f"line {number}: {problem.msg[:200]} in {quote(line)}; {hint}"
+
+
+def _name_character(character: str) -> str:
+    """Explain a character that may look like ASCII, or be invisible."""
+    name = f"U+{ord(character):04X} {unicodedata.name(character, '')}".strip()
+    return f'{name} is allowed only between straight quotes, as in key = "text"'
 
 
 def _find_open_table(text: str) -> int | None:
@@ -189,9 +172,6 @@ def _syntax_error_hint(reason: str, line: str, table_line: int | None) -> str:
         for pattern, hint in _HINTS:
             if re.search(pattern, line):
                 return hint
-    if odd := re.search(r"[^\t -~]", _syntax(line)) or re.search("[“”‘’]", line):
-        name = f"U+{ord(odd[0]):04X} {unicodedata.name(odd[0], '')}".strip()
-        return f'{name} is allowed only between straight quotes, as in key = "text"'
     if table_line or "inline table" in reason:
         table = f"the inline table of line {table_line}" if table_line else "an inline table"
         return f"separate the keys of {table} with commas, and end it with }}"

@@ -50,22 +50,31 @@ def test_toml_file_parses_the_same_in_every_encoding(load, encoding):
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
+    ("old", "new"), [("30", '"30s"'), ("1500", '"1.5s"'), ("in sync", "IN-SYNC")]
+)
+def test_value_may_be_written_in_another_form(load, old, new):
+    assert load(TEXT.replace(old, new)) == PLAN
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "line", "cause"),
     [
-        (" = ", "\u3000＝\xa0"),
-        ("30", "３０\u200b"),
-        ("#", "＃"),
-        (f'"{TITLE}"', f"“{TITLE}”"),
-        (f'"{TITLE}"', f"‘{TITLE}’"),
-        (f'"{TITLE}"', f"“““{TITLE}”””"),
-        (TEXT, f"```toml\n{TEXT}```\n"),
-        ("30", '"30s"'),
-        ("1500", '"1.5s"'),
-        ("in sync", "IN-SYNC"),
+        ("for_s = ", "for_s\u3000= ", 4, "U+3000 IDEOGRAPHIC SPACE"),
+        ("for_s = ", "for_s ＝ ", 4, "U+FF1D FULLWIDTH EQUALS SIGN"),
+        ("for_s = ", "for_s =\xa0", 4, "U+00A0 NO-BREAK SPACE"),
+        ("30", "３０", 4, "U+FF13 FULLWIDTH DIGIT THREE"),
+        ("30", "30\u200b", 4, "U+200B ZERO WIDTH SPACE"),
+        ("#", "＃", 1, "U+FF03 FULLWIDTH NUMBER SIGN"),
+        (f'"{TITLE}"', f"“{TITLE}”", 2, "U+201C LEFT DOUBLE QUOTATION MARK"),
+        (f'"{TITLE}"', f"‘{TITLE}’", 2, "U+2018 LEFT SINGLE QUOTATION MARK"),
+        ('sync"', "sync”", 6, "U+201D RIGHT DOUBLE QUOTATION MARK"),
+        (TEXT, f"{TEXT}\u3000", 7, "U+3000 IDEOGRAPHIC SPACE"),
+        (TEXT, f"```toml\n{TEXT}```\n", 1, "Markdown fences"),
     ],
 )
-def test_look_alike_characters_in_toml_parse_like_their_ascii_forms(load, old, new):
-    assert load(TEXT.replace(old, new)) == PLAN
+def test_look_alike_character_is_refused_with_its_line_and_name(load, old, new, line, cause):
+    with pytest.raises(InputError, match=rf"line {line}: .*{re.escape(cause)}"):
+        load(TEXT.replace(old, new))
 
 
 @pytest.mark.parametrize(
@@ -87,7 +96,7 @@ def test_toml_load_error_names_the_file_and_the_cause(load, old, new, message):
         load(TEXT.replace(old, new))
 
 
-def test_inline_table_may_span_lines_on_every_python(load):
+def test_inline_table_may_span_lines(load):
     text = 'steps = [{\n  for_s = 30,\n  delay_ms = 1500,\n}]\ntitle = "t"\n'
     assert load(text) == Plan("t", (Step(30, 1500),))
     assert toml_text.find_line(text, "title") == 5

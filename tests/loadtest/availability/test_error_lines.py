@@ -18,7 +18,7 @@ from loadtest.availability.assumptions import load_assumptions
         ("[prices]\nserver = 1,200,000", "line 2: "),
         ("[prices]\nsite = 1\n[target]\nrto_s = 1", "line 3: unknown key 'target'"),
         ("[targets]\nrto = 30", "line 2: targets: unknown key 'rto'"),
-        ("［targets］\nrto_s ＝ “soon”", "line 2: targets.rto_s"),
+        ("[targets]\nrto_s ＝ 1", "line 2: .*FULLWIDTH EQUALS SIGN"),
         ("targets.availability_percent = 999.99", "line 1: targets.availability_percent"),
         ("\ntargets = { p99_ms = true }", "line 2: targets.p99_ms"),
         ('[prices]\nsite = 1\n[topology."a.toml".prices]\nsite = "x"', "line 4: topology.a.toml"),
