@@ -42,10 +42,7 @@ def new_event_stamp() -> EventStamp:
 
 
 async def wait_for_event(event: asyncio.Event, within_s: float) -> bool:
-    """Wait for `event`; return False on timeout.
-
-    Before Python 3.12, `asyncio.wait_for` loses a cancellation that coincides with the event.
-    """
+    """Wait for `event`; return False on timeout."""
     try:
         async with asyncio.timeout(within_s):
             return await event.wait()

@@ -12,10 +12,9 @@ from deploy.clusters import ClusterError
 _QUOTED: Final = r"""'[^']*'|"(?:[^"\\]|\\.)*\""""
 # A value is any number of quoted parts, then unquoted text in which quotes are literal. A shell
 # ends that text at " #", but systemd would make the comment part of the secret.
-# The groups are atomic, not possessive: Debian 12's Python 3.11.2 matches `(?:...)*+` wrongly.
 _VALUE: Final = (
-    rf"""(?P<quoted>(?>(?:[ \t]*(?:{_QUOTED}))*))(?![ \t]*['"])"""
-    r"(?P<unquoted>(?>(?:(?![ \t]#)[^\n\\]|\\.)*))"
+    rf"""(?P<quoted>(?:[ \t]*(?:{_QUOTED}))*+)(?![ \t]*['"])"""
+    r"(?P<unquoted>(?:(?![ \t]#)[^\n\\]|\\.)*+)"
 )
 _ESCAPE: Final = re.compile(r"\\.", re.DOTALL)
 _SECOND_ASSIGNMENT: Final = re.compile(r"[ \t][A-Za-z_]\w*=", re.ASCII)

@@ -156,7 +156,7 @@ class Timeline:
                 self.now = when
                 self.events += 1
                 self._unhashed.append(when)
-                if event.loop is not running:  # setting it costs a system call in Python 3.11
+                if event.loop is not running:
                     running = event.loop
                     asyncio._set_running_loop(running)
                 event.run()

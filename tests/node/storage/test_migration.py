@@ -28,7 +28,6 @@ MIGRATED = "added page checksums"
 
 def unpack(name, folder):
     with tarfile.open(FIXTURES / f"{name}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         archive.extractall(folder)
     return folder
 
