@@ -24,7 +24,8 @@ from coordinator.runtime.interrupts import exit_on_sigterm
 from coordinator.runtime.open_files import raise_file_limit
 from coordinator.runtime.settings import SettingsError
 from coordinator.runtime.structured_log import print_error
-from coordinator.tls.connections import CertificateError, Credentials, checked_credentials
+from coordinator.tls.connections import Credentials, checked_credentials
+from coordinator.tls.names import CertificateError
 from node.acquirers.connection import require_codec
 from node.drill_faults import watch_fault_files
 from node.embedded.damaged_process import DamagedNode

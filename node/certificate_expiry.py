@@ -5,8 +5,9 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
 
-from coordinator.tls.connections import CLUSTER_CA, SHOPS_CA, Credentials
-from coordinator.tls.identity import EXPIRY_WARNING, Identity, Role
+from coordinator.tls.connections import Credentials
+from coordinator.tls.identity import EXPIRY_WARNING, Identity
+from coordinator.tls.names import CLUSTER_CA, SHOPS_CA, Role
 from coordinator.tls.revocations import is_revoked
 from kessai_wire.control_pb2 import NodeStatus
 

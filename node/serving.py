@@ -18,7 +18,8 @@ from coordinator.records import Keys
 from coordinator.runtime.clocks import wall_ms
 from coordinator.runtime.structured_log import StructuredLog, print_error
 from coordinator.tls.certificate_changes import log_certificate_changes
-from coordinator.tls.connections import CertificateError, Credentials
+from coordinator.tls.connections import Credentials
+from coordinator.tls.names import CertificateError
 from coordinator.tls.revocations import REVOKED_FILE, Revocations
 from kessai_wire.control_pb2 import NodeStatus
 from node.api import control, http, messages

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
 from deploy.topology import find

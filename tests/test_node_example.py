@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
 from deploy.topology import find

@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 
 from coordinator.etcd.external import ExternalEtcd
-from coordinator.tls.identity import CertificateError
+from coordinator.tls.names import CertificateError
 from coordinator.tls.trust import read_certificates
 
 

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from coordinator.tls.connections import Credentials
-from coordinator.tls.identity import CertificateError
+from coordinator.tls.names import CertificateError
 
 SLOW_SYNC_MS: Final = 100
 """etcd's heartbeat interval. A leader whose fsync takes longer also sends heartbeats late."""

@@ -25,7 +25,8 @@ from coordinator.runtime.clocks import new_event_stamp, wall_ms
 from coordinator.runtime.settings import SettingsError
 from coordinator.runtime.structured_log import StructuredLog, print_error
 from coordinator.tls.certificate_changes import log_certificate_changes
-from coordinator.tls.connections import CertificateError, Credentials, checked_credentials
+from coordinator.tls.connections import Credentials, checked_credentials
+from coordinator.tls.names import CertificateError
 
 
 def main() -> int:

@@ -7,8 +7,9 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from coordinator.tls.connections import CERTIFICATE, RELOAD_S, CertificateError, Credentials
+from coordinator.tls.connections import CERTIFICATE, RELOAD_S, Credentials
 from coordinator.tls.identity import format_name
+from coordinator.tls.names import CertificateError
 from coordinator.tls.trust import BUNDLES, read_certificates
 
 

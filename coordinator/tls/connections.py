@@ -21,30 +21,11 @@ import grpc.aio
 from cryptography import x509
 
 from coordinator.runtime.addresses import split_address
-from coordinator.tls.identity import MERCHANT_ROLES, CertificateError, Identity, Role, read_identity
+from coordinator.tls.identity import MERCHANT_ROLES, Identity, read_identity
+from coordinator.tls.names import CLUSTER_CA, CertificateError
 from coordinator.tls.peers import VerifiedPeers
 from coordinator.tls.revocations import RevocationList, is_revoked
-from coordinator.tls.trust import (
-    BUNDLES,
-    CLUSTER_CA,
-    SHOPS_CA,
-    TrustStore,
-    read_certificates,
-    read_pem,
-)
-
-__all__ = [
-    "CERTIFICATE",
-    "CLUSTER_CA",
-    "SHOPS_CA",
-    "CertificateError",
-    "ClientCredentials",
-    "Credentials",
-    "Role",
-    "checked_credentials",
-    "credentials",
-    "dial",
-]
+from coordinator.tls.trust import BUNDLES, TrustStore, read_certificates, read_pem
 
 CERTIFICATE: Final = "certificate.pem"
 

@@ -3,28 +3,13 @@
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from enum import StrEnum
 from functools import cached_property
 from typing import Final
 
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-
-class Role(StrEnum):
-    """What a certificate authorises its holder to do."""
-
-    NODE = "node"
-    COORDINATOR = "coordinator"
-    ETCD = "etcd"
-    OPERATOR = "operator"
-    WATCHER = "watcher"  # monitoring: reads status and metrics
-    BACKUP = "backup"  # reads status, the log and snapshots
-    GATEWAY = "gateway"  # pays for many terminals: a merchant's concentrator, a load generator
-    TERMINAL = "terminal"  # named MERCHANT/TERMINAL
-    SALES = "sales"  # the sales site: reads every merchant's transactions
-    MERCHANT = "merchant"  # signs in to the sales site
-
+from coordinator.tls.names import CertificateError, Role
 
 MERCHANT_ROLES: Final = frozenset({Role.GATEWAY, Role.TERMINAL, Role.MERCHANT})
 """Roles issued by the merchant CA. The cluster CA issues all others."""
@@ -52,10 +37,6 @@ _ATTRIBUTE_NAMES: Final = {  # common attributes that RFC 4514 has no name for, 
     NameOID.ORGANIZATION_IDENTIFIER: "organizationIdentifier",
     NameOID.POSTAL_CODE: "postalCode",
 }
-
-
-class CertificateError(ValueError):
-    """An unusable certificate. The message names the file or holder, and the cause."""
 
 
 @dataclass(frozen=True)

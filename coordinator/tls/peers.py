@@ -4,7 +4,8 @@ import resource
 
 from cryptography import x509
 
-from coordinator.tls.identity import CertificateError, Identity
+from coordinator.tls.identity import Identity
+from coordinator.tls.names import CertificateError
 from coordinator.tls.trust import TrustStore
 
 

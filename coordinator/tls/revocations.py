@@ -19,7 +19,8 @@ from coordinator.keyvalue import Changed, Listing
 from coordinator.runtime.atomic_files import (
     write_atomically,
 )
-from coordinator.tls.identity import CertificateError, Identity
+from coordinator.tls.identity import Identity
+from coordinator.tls.names import CertificateError
 
 REVOKED_FILE: Final = "revoked.json"
 

@@ -9,17 +9,9 @@ from typing import Final
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
-from coordinator.tls.identity import (
-    MERCHANT_ROLES,
-    CertificateError,
-    Identity,
-    Role,
-    format_name,
-    read_identity,
-)
+from coordinator.tls.identity import MERCHANT_ROLES, Identity, format_name, read_identity
+from coordinator.tls.names import CLUSTER_CA, SHOPS_CA, CertificateError, Role
 
-CLUSTER_CA: Final = "cluster-ca.pem"
-SHOPS_CA: Final = "shops-ca.pem"
 BUNDLES: Final = (CLUSTER_CA, SHOPS_CA)
 
 

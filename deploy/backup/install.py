@@ -9,7 +9,7 @@ from typing import Final, Protocol
 from coordinator.bootstrap import InitialiseError, read_configuration
 from coordinator.keyvalue import EtcdRequestError, KeyValueRequests, Put
 from coordinator.records import Keys
-from coordinator.tls.identity import CertificateError
+from coordinator.tls.names import CertificateError
 from coordinator.tls.revocations import REVOKED_FILE, RevocationList, parse_time, save_revocations
 from deploy.backup import BackupError, ObjectDamaged
 from deploy.backup.retained import (

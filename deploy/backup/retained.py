@@ -11,7 +11,7 @@ import msgspec
 from coordinator.configuration import majority
 from coordinator.keyvalue import EtcdRequestError, KeyValueRequests
 from coordinator.records import Keys
-from coordinator.tls.identity import CertificateError
+from coordinator.tls.names import CertificateError
 from coordinator.tls.revocations import REVOKED_FILE, RevocationList, parse_time, read_revocations
 from deploy.backup import ObjectDamaged
 from deploy.clusters import ClusterError, etcd_health, patience

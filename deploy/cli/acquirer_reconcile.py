@@ -12,7 +12,7 @@ import click
 
 from coordinator.runtime.atomic_files import PRIVATE
 from coordinator.runtime.installation import docs_epilog
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy import own_files
 from deploy.cli import params
 from deploy.cli.errors import CannotRunError, Interrupted

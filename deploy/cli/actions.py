@@ -11,7 +11,7 @@ import click
 
 from coordinator.event_log import WHY_MAX
 from coordinator.keyvalue import EtcdRequestError
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.clusters import patience
 from deploy.clusters.cluster_status import record_event
 from deploy.topology import Topology

@@ -12,7 +12,7 @@ from typing import Final
 import click
 import msgspec
 
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.backup import BackupError, ObjectDamaged, archive_policy
 from deploy.backup.archive import Archive, Row, accepted_loss
 from deploy.backup.archive_reader import ArchiveReader

@@ -8,7 +8,8 @@ from typing import Final
 
 import click
 
-from coordinator.tls.connections import CERTIFICATE, Role
+from coordinator.tls.connections import CERTIFICATE
+from coordinator.tls.names import Role
 from deploy.backup.keys import Decryptor, parse_recipient
 from deploy.backup.repository import Repository
 from deploy.backup.target import open_target

@@ -14,7 +14,8 @@ from coordinator.keyvalue import EtcdRequestError, Put
 from coordinator.records import EventRecord, Keys
 from coordinator.runtime.clocks import wall_ms
 from coordinator.runtime.installation import doc_path
-from coordinator.tls.identity import MERCHANT_ROLES, CertificateError, Role, serial_key
+from coordinator.tls.identity import MERCHANT_ROLES, serial_key
+from coordinator.tls.names import CertificateError, Role
 from coordinator.tls.revocations import REVOKED_FILE, RevocationList, Revocations, read_revocations
 from coordinator.tls.trust import BUNDLES, read_certificates
 from deploy.cli.actions import operator

@@ -2,27 +2,17 @@
 
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any, Final
+from typing import Any
 
 import click
-import grpc
+lazy import grpc
 
 from coordinator.keyvalue import OutcomeUnknown, Unavailable
 from deploy.cli.options import given_option
 from deploy.clusters import ClusterNotReady, patience
-from deploy.clusters.node_client import ControlError
 from deploy.clusters.patience import Effect, Patience
-from deploy.operations.site_switch import SwitchTimedOut
-
-_UNANSWERED: Final = (
-    Unavailable,
-    OutcomeUnknown,
-    ControlError,
-    grpc.RpcError,
-    ClusterNotReady,
-    SwitchTimedOut,
-)
-"""After these errors, the operator cannot tell what has happened. Any other says so itself."""
+lazy from deploy.clusters.node_client import ControlError
+lazy from deploy.operations.site_switch import SwitchTimedOut
 
 _Callback = Callable[..., None]
 
@@ -53,7 +43,16 @@ def changes_cluster(check_with: str) -> Callable[[_Callback], _Callback]:
 
 def _is_unanswered(problem: BaseException | None) -> bool:
     """Whether an error goes back to a request without an answer, or to a wait that ran out."""
-    while problem is not None and not isinstance(problem, _UNANSWERED):
+    # After these errors, the operator cannot tell what has happened. Any other says so itself.
+    unanswered = (
+        Unavailable,
+        OutcomeUnknown,
+        ControlError,
+        grpc.RpcError,
+        ClusterNotReady,
+        SwitchTimedOut,
+    )
+    while problem is not None and not isinstance(problem, unanswered):
         problem = problem.__cause__
     return problem is not None
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from coordinator.tls.connections import CertificateError, Role
+from coordinator.tls.names import CertificateError, Role
 from deploy.cli import extras, options
 from deploy.cli.actions import (
     record_action,

@@ -7,7 +7,8 @@ from typing import Final
 
 import click
 
-from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
+from coordinator.tls.connections import CERTIFICATE
+from coordinator.tls.names import CLUSTER_CA
 from deploy.cli.options import cli_errors, topology_option
 from deploy.environment import child_environment
 from deploy.local import etcd

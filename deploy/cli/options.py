@@ -12,28 +12,28 @@ from typing import Final
 import click
 from click.core import ParameterSource
 
-from coordinator.bootstrap import InitialiseError
-from coordinator.configuration import SwitchRefused
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.runtime.addresses import split_address
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.cli.engine_support import require_support
 from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import progress_printer
 from deploy.cli.language import tr
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import poll_nodes
-from deploy.clusters.node_client import Control, leader_of
 from deploy.hosts.agent.system import CONFIG, MANIFEST
 from deploy.inputs.values import InputError
 from deploy.local import started
-from deploy.local.folder import Folder
-from deploy.local.source_file import describe_source_edits, remember_source
 from deploy.topology import DEFAULT, Topology, TopologyError, find, with_certificates
 from deploy.topology.loader import is_file_or_built_in
+lazy from coordinator.bootstrap import InitialiseError
+lazy from coordinator.configuration import SwitchRefused
+lazy from deploy.clusters.cluster_status import poll_nodes
+lazy from deploy.clusters.node_client import Control, leader_of
 lazy from deploy.hosts.cluster import SshCluster
+lazy from deploy.local.folder import Folder
 lazy from deploy.local.postgres.cluster import PatroniCluster, PostgresCluster
 lazy from deploy.local.processes import ProcessCluster
+lazy from deploy.local.source_file import describe_source_edits, remember_source
 
 CLUSTERS = started.CLUSTERS
 TOPOLOGY_VARIABLE: Final = "KESSAI_TOPOLOGY"

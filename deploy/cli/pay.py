@@ -53,8 +53,8 @@ from kessai_client.validation import field_problems
 from kessai_wire import settlement_pb2 as pb
 from node.ledger.commands import Service
 from node.ledger.tables import terminal_of
-from node.ledger.validation import FieldProblem, check_inquiry, check_key
 lazy from node.api import errors
+lazy from node.ledger.validation import FieldProblem, check_inquiry, check_key
 
 _EXIT: Final = {
     Result.OK: 0,

@@ -5,12 +5,12 @@ from typing import Final
 
 import msgspec
 
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import poll_nodes
 from deploy.topology import Topology
 from kessai_client.outcomes import Outcome
 from kessai_client.records import SETTLED, Result
+lazy from deploy.clusters.cluster_status import poll_nodes
 
 _STATUS_TIMEOUT_S: Final = 2.0
 

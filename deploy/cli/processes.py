@@ -7,7 +7,7 @@ from typing import Final
 import click
 
 from coordinator.runtime.clocks import wall_ms
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.cli import options
 from deploy.cli.actions import (
     confirm,

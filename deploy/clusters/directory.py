@@ -1,7 +1,7 @@
 """Builds a client's node directory from a topology."""
 
 from coordinator.runtime.settings import path_addresses
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.topology import Topology
 from kessai_client.endpoints import Directory
 

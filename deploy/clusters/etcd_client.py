@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from coordinator.etcd.admin import EtcdAdmin
 from coordinator.etcd.client import EtcdClient
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.topology import Topology
 
 _ADMIN_TIMEOUT_S: Final = 5.0

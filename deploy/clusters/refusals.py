@@ -7,7 +7,8 @@ from datetime import UTC, datetime
 from typing import Final
 
 from coordinator.runtime.addresses import split_address
-from coordinator.tls.connections import CLUSTER_CA, CertificateError, Credentials
+from coordinator.tls.connections import Credentials
+from coordinator.tls.names import CLUSTER_CA, CertificateError
 from deploy.topology import Topology
 
 _UNKNOWN_ISSUER: Final = frozenset({2, 7, 18, 19, 20, 21})

@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from coordinator.runtime.addresses import split_address
 from coordinator.runtime.settings import dump
-from coordinator.tls.connections import CERTIFICATE, Role
+from coordinator.tls.connections import CERTIFICATE
 from coordinator.tls.identity import ALL
+from coordinator.tls.names import Role
 from deploy.clusters import ClusterError
 from deploy.hosts.agent.system import BIN, CONFIG, DATA, FIREWALL, MANIFEST, Manifest
 from deploy.hosts.database_files import relocate_dsn

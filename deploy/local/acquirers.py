@@ -11,7 +11,7 @@ from coordinator.runtime.atomic_files import (
     PRIVATE,
     write_atomically,
 )
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.acquirer.settings import Behaviour, Settings
 from deploy.tls.authority import CA_DAYS, generate_ca, sign
 from deploy.topology import Acquirer, Topology

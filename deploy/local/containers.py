@@ -18,10 +18,11 @@ lazy from docker.errors import APIError, NotFound
 lazy from docker.types import EndpointConfig, IPAMConfig, IPAMPool
 
 from deploy.clusters import ClusterError
-from deploy.clusters.interface import SITE, TERMINALS, Ability, Cut, Impairment, Loss
+from deploy.clusters.interface import SITE, TERMINALS, Cut, Impairment, Loss
 from deploy.clusters.subprocesses import run_or_raise
 from deploy.local.docker import engine
 from deploy.local.docker.compose import ETCD, PYTHON, addresses, mounts, refuse_acquirers
+from deploy.local.kinds import ABILITIES, Kind
 from deploy.local.network.network import has_dropped, match_fraction, ruleset
 from deploy.local.processes import ProcessCluster, coordinator_command, node_command
 from deploy.local.program import Program, ProgramFailed
@@ -91,7 +92,7 @@ class DockerCluster(ProcessCluster):
     Its network is removed when the `with` block exits.
     """
 
-    ABLE: ClassVar = (ProcessCluster.ABLE - {Ability.CLOCK}) | {Ability.CUT, Ability.LOSS}
+    ABLE: ClassVar = ABILITIES[Kind.DOCKER]
 
     def __init__(self, topology: Topology, root: Path, **options: Any) -> None:
         refuse_acquirers(topology)

@@ -23,7 +23,8 @@ from coordinator.etcd.admin import EtcdAdmin
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.runtime.installation import doc_path
 from coordinator.runtime.settings import bind_addresses, path_addresses
-from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
+from coordinator.tls.connections import CERTIFICATE
+from coordinator.tls.names import CLUSTER_CA
 from deploy.download_policy import REFUSAL, is_offline
 from deploy.local.tools import apt
 from deploy.local.tools.tool import TOOLS, Tool, ToolMissing, install_lock, version_of

@@ -29,15 +29,15 @@ from coordinator.runtime.atomic_files import (
 )
 from coordinator.runtime.installation import doc_path
 from coordinator.runtime.settings import SettingsError, dump
-from coordinator.tls.connections import CLUSTER_CA
+from coordinator.tls.names import CLUSTER_CA
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
-from deploy.operations.damage import DiskFull
 from deploy.topology import Topology, decode, inherit_defaults
 from deploy.topology.acquirers import check_files
 from deploy.topology.installed import encode_installed
 from node.settings import topology_beside
 lazy from deploy.local.acquirers import LocalAcquirer
+lazy from deploy.operations.damage import DiskFull
 lazy from deploy.packages import add_extra
 lazy from deploy.tls import certificates
 lazy from deploy.tls.checks import require_usable

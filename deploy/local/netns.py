@@ -4,7 +4,8 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
-from deploy.clusters.interface import TERMINALS, Ability, Impairment
+from deploy.clusters.interface import TERMINALS, Impairment
+from deploy.local.kinds import ABILITIES, Kind
 from deploy.local.network import network
 from deploy.local.processes import ProcessCluster
 from deploy.topology import Topology
@@ -16,12 +17,7 @@ class NetnsCluster(ProcessCluster):
     Call `namespaces.enter` first. The network exists for the duration of the `with` block.
     """
 
-    ABLE: ClassVar = ProcessCluster.ABLE | {
-        Ability.CUT,
-        Ability.LOSS,
-        Ability.DELAY,
-        Ability.SWITCHES,
-    }
+    ABLE: ClassVar = ABILITIES[Kind.NETNS]
 
     def __init__(self, topology: Topology, root: Path, **options: Any) -> None:
         self._network = network.Network(topology)

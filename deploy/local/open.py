@@ -1,4 +1,4 @@
-"""Selects a cluster backend by the abilities required, and opens a temporary cluster on it."""
+"""Prepares a cluster backend, and opens a temporary cluster on it."""
 
 import logging
 import os
@@ -6,7 +6,6 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,6 +16,7 @@ from deploy.clusters.interface import NETWORK, Ability, NotAble
 from deploy.local import etcd, started
 from deploy.local.containers import IMAGE, DockerCluster
 from deploy.local.docker import compose, engine, image
+from deploy.local.kinds import Kind as Kind  # `bench` opens a checkout of 0.9.0 by the same names
 from deploy.local.netns import NetnsCluster
 from deploy.local.network import namespaces, network
 from deploy.local.ports import on_free_loopback, without_hosts
@@ -29,16 +29,6 @@ from deploy.packages import add_extra
 from deploy.topology import Topology, rules
 from deploy.topology.acquirers import simulate_all
 
-
-class Kind(StrEnum):
-    """A cluster backend: processes on loopback, network namespaces, Docker, or installed hosts."""
-
-    PROCESSES = "processes"
-    NETNS = "netns"
-    DOCKER = "docker"
-    SSH = "ssh"
-
-
 KINDS: Final[dict[Kind, type[ProcessCluster]]] = {
     Kind.PROCESSES: ProcessCluster,
     Kind.NETNS: NetnsCluster,
@@ -48,20 +38,6 @@ PATRONI_KINDS: Final[dict[Kind, type[ProcessCluster]]] = {
     Kind.PROCESSES: PatroniCluster,
     Kind.NETNS: NetnsPatroniCluster,
 }
-
-
-def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Kind:
-    """Return the first cluster backend that supports `needs`, trying only `kind` if given.
-
-    The backends are plain processes, network namespaces and Docker. Raises `NotAble`.
-    """
-    if kind is Kind.SSH:
-        raise NotAble(f"{who}: only `kessai drill run --on ssh` selects installed hosts")
-    for each in KINDS if kind is None else (kind,):
-        if KINDS[each].ABLE.issuperset(needs):
-            return each
-    lacking = ", ".join(sorted(set(needs) - KINDS[kind or Kind.NETNS].ABLE))
-    raise NotAble(f"{who} needs {lacking}, which {kind or 'no kind of cluster'} does not have")
 
 
 def enter(

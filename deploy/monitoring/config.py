@@ -13,7 +13,8 @@ import jinja2
 
 from coordinator.runtime.addresses import join_address, split_address
 from coordinator.runtime.settings import WILDCARDS
-from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA, Role
+from coordinator.tls.connections import CERTIFICATE
+from coordinator.tls.names import CLUSTER_CA, Role
 from deploy import own_files
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError

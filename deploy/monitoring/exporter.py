@@ -12,7 +12,7 @@ from prometheus_client.registry import Collector
 
 from coordinator.runtime.interrupts import interrupts_held
 from coordinator.runtime.wsgi_server import WsgiServer
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.operations.alarms import alarms

@@ -34,6 +34,8 @@ class Step(StrEnum):
 
 
 STEPS: Final = tuple(Step)
+BACK: Final = "back"
+"""Stands for the rollback where a rehearsal names a step."""
 
 STEP_DESCRIPTIONS: Final = {
     Step.COPY: "the new site replaces the old standby and copies the data",

@@ -13,7 +13,8 @@ from cryptography.x509.oid import NameOID
 from coordinator.etcd.admin import ROOT, Grant
 from coordinator.etcd.client import HEALTH_KEY
 from coordinator.records import Keys
-from coordinator.tls.identity import MERCHANT_ROLES, CertificateError, Role, read_identity
+from coordinator.tls.identity import MERCHANT_ROLES, read_identity
+from coordinator.tls.names import CertificateError, Role
 from coordinator.tls.revocations import (
     REVOKED_FILE,
     RevocationList,

@@ -8,7 +8,7 @@ from coordinator.configuration import switch_refusal
 from coordinator.etcd.leader_placement import LeaderPlacement
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import Keys
-from coordinator.tls.identity import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.clusters import cluster_status, patience
 from deploy.operations import etcd_auth
 from deploy.topology import Topology

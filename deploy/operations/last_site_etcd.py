@@ -18,7 +18,7 @@ from coordinator.records import Keys, LeftOutRecord
 from coordinator.runtime.atomic_files import write_atomically
 from coordinator.runtime.installation import doc_path
 from coordinator.superseded import REVISION_JUMP, is_superseded
-from coordinator.tls.identity import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.clusters import ClusterError, etcd_health, patience
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.interface import Cluster

@@ -19,7 +19,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from coordinator.tls.connections import Credentials
-from coordinator.tls.identity import CertificateError, Role
+from coordinator.tls.names import CertificateError, Role
 from coordinator.tls.revocations import is_revoked
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError, clean, parse_date, parse_enum, parse_service

@@ -12,7 +12,8 @@ from cryptography.hazmat.primitives.serialization import (
     pkcs12,
 )
 
-from coordinator.tls.connections import CERTIFICATE, CertificateError, Credentials, Role
+from coordinator.tls.connections import CERTIFICATE, Credentials
+from coordinator.tls.names import CertificateError, Role
 from coordinator.tls.trust import read_certificates, read_pem
 from deploy.tls import certificates
 from deploy.tls.authority import PrivateKey

@@ -11,7 +11,8 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from coordinator.runtime.clocks import wall_ms
-from coordinator.tls.connections import CERTIFICATE, SHOPS_CA
+from coordinator.tls.connections import CERTIFICATE
+from coordinator.tls.names import SHOPS_CA
 from deploy.sales.app import CLIENT_CERTIFICATE, SalesSite
 from deploy.sales.certificates import site_credentials
 from deploy.sales.source import SalesSource

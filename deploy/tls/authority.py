@@ -20,7 +20,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from coordinator.tls.identity import BACKDATE, ISSUED_AT, CertificateError, Role, spiffe_uri
+from coordinator.tls.identity import BACKDATE, ISSUED_AT, spiffe_uri
+from coordinator.tls.names import CertificateError, Role
 from coordinator.tls.trust import read_certificates
 
 CA_DAYS: Final = 3650

@@ -20,7 +20,8 @@ from coordinator.runtime.atomic_files import (
     open_atomically,
 )
 from coordinator.tls.connections import CERTIFICATE
-from coordinator.tls.identity import ALL, CertificateError, Role, read_identity
+from coordinator.tls.identity import ALL, read_identity
+from coordinator.tls.names import CertificateError, Role
 from coordinator.tls.revocations import RevocationList, is_revoked
 from coordinator.tls.trust import (
     BUNDLES,

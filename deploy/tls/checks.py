@@ -9,7 +9,8 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from coordinator.tls.connections import Credentials
-from coordinator.tls.identity import EXPIRY_WARNING, CertificateError, Role, read_identity
+from coordinator.tls.identity import EXPIRY_WARNING, read_identity
+from coordinator.tls.names import CertificateError, Role
 from coordinator.tls.revocations import REVOKED_FILE, is_revoked, read_revocations
 from coordinator.tls.trust import read_certificates
 from deploy.inputs.values import InputError

@@ -14,9 +14,9 @@ from deploy.inputs import files
 from deploy.inputs.values import InputError, parse_service, quote
 from deploy.topology.values import Address, Name
 from node import settings
-from node.acquirers.policy import list_routes
 from node.host_profile import profile_errors
 lazy from kessai_client.retry import RetryPolicy
+lazy from node.acquirers.policy import list_routes
 
 SERVICES: Final[tuple[str, ...]] = get_args(
     get_args(get_type_hints(settings.Acquirer)["services"])[0]

@@ -13,7 +13,7 @@ from coordinator.etcd.external import ExternalEtcd
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode, Switching
 from coordinator.runtime.addresses import join_address, split_address
 from coordinator.runtime.settings import WILDCARDS, path_addresses
-from coordinator.tls.connections import CLUSTER_CA, Credentials, Role, credentials
+from coordinator.tls.names import CLUSTER_CA, Role
 from deploy.inputs import schema
 from deploy.topology.acquirers import AcquiredService, Acquirer
 from deploy.topology.firewall import Firewall
@@ -24,6 +24,7 @@ from node.ledger.horizon import Calendar
 from node.ledger.retention_policy import DAYS_MAX
 from node.settings import Gateway, Limits, Peer, Rebuild, Settings, Timings
 from node.settings import Postgres as PostgresSettings
+lazy from coordinator.tls.connections import Credentials, credentials
 
 REPLICATION_ABOVE: Final = 400
 
@@ -31,12 +32,16 @@ PLAIN: Final = TLS_OFF
 """The `tls` value that disables encryption and authentication."""
 
 
+# A dataclass evaluates its annotations, which would resolve the lazy import. An alias defers that.
+type _Credentials = Credentials
+
+
 @dataclass(frozen=True, slots=True)
 class Endpoint:
     """A node's control address (`host:port`) and the client credentials to use there."""
 
     address: str
-    tls: Credentials | None = None
+    tls: _Credentials | None = None
 
     def __str__(self) -> str:
         return self.address

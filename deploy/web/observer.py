@@ -9,7 +9,7 @@ from typing import Final
 
 from coordinator.etcd.client import EtcdClient as Etcd
 from coordinator.keyvalue import EtcdRequestError
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, highest_epoch, read_records_and_events
 from deploy.clusters.database import poll_members

@@ -4,7 +4,8 @@ import ssl
 from contextlib import suppress
 from pathlib import Path
 
-from coordinator.tls.connections import VERIFY_FLAGS, CertificateError
+from coordinator.tls.connections import VERIFY_FLAGS
+from coordinator.tls.names import CertificateError
 
 
 def reloading_context(certificate: Path, client_ca: Path | None = None) -> ssl.SSLContext:

@@ -9,11 +9,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.clusters.interface import Ability
 from deploy.environment import child_environment
 from deploy.local.folder import Folder
-from deploy.local.open import Kind, enter, opened
+from deploy.local.kinds import Kind
+from deploy.local.open import enter, opened
 from deploy.local.postgres.cluster import PatroniCluster
 from deploy.local.processes import ProcessCluster
 from deploy.state import STATE

@@ -20,8 +20,7 @@ import msgspec
 import uvloop
 
 from coordinator.runtime.garbage import tune_garbage_collector
-from coordinator.tls.identity import Role
-from coordinator.tls.trust import CLUSTER_CA, SHOPS_CA
+from coordinator.tls.names import CLUSTER_CA, SHOPS_CA, Role
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, leader_of
 from deploy.tls import authority

@@ -12,7 +12,8 @@ import click
 import msgspec
 
 from deploy.cli.json_output import json_option, print_json, progress_printer
-from deploy.local.open import Kind, choose, enter
+from deploy.local.kinds import Kind, choose
+from deploy.local.open import enter
 from deploy.state import PROJECT, STATE
 from deploy.topology import find as find_topology
 from loadtest.cli.drill.exit_status import DrillCommand

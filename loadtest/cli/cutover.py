@@ -19,7 +19,7 @@ from deploy.cli.json_output import json_option
 from deploy.cli.map_option import select_rules
 from deploy.cli.terminal import plain_console
 from deploy.clusters.directory import directory
-from deploy.operations.cutover import Step
+from deploy.operations.cutover import BACK, Step
 from deploy.state import STATE
 from deploy.topology import Topology, find
 from deploy.topology.acquirers import find_declined_services
@@ -35,7 +35,6 @@ from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.client.batch import send_batch
 from loadtest.client.request import JST, date_of
 from loadtest.client.services import Service
-from loadtest.drills.control.operators import BACK
 from loadtest.drills.control.survey import sell_and_reverse
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.definition.drill import find as find_drill

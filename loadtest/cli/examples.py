@@ -8,9 +8,9 @@ from typing import Final
 
 import click
 
-from deploy.cli.extras import require
 from deploy.state import COMMAND
 from loadtest import examples
+lazy from deploy.cli.extras import require
 
 EXAMPLES: Final = ("http", "iso8583", "postgres", "cutover", "wallet")
 

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 import click
 import msgspec
 
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.cli.options import cluster_of, require_reachable
 from deploy.clusters import ClusterError
 from deploy.clusters.directory import directory

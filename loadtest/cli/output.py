@@ -4,39 +4,39 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 import click
-from rich.cells import cell_len, set_cell_size
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
+lazy from rich.cells import cell_len, set_cell_size
+lazy from rich.console import Console
 lazy from rich.markdown import Markdown
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from deploy.cli.language import tr
-from deploy.cli.terminal import plain_console
-from deploy.operations.outage_text import DRILL, tell
 from deploy.state import COMMAND
 from loadtest.checkers import Finding, Verdict
-from loadtest.evidence.customers import Impact
-from loadtest.evidence.latency import FaultLatency
-from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import OUTSIDE_SHARE
 from loadtest.load.plan import Progress
-from loadtest.reports import latency_text
-from loadtest.reports.capacity_text import capacity_table
-from loadtest.reports.compare import seconds
-from loadtest.reports.figure_rows import FigureRow, list_drill_rows, to_row
-from loadtest.reports.load_text import conclude_load_test
-from loadtest.reports.request_tables import type_table
-from loadtest.reports.verdict_text import describe_verdict, list_details
-from loadtest.reports.words import filled, word
 from loadtest.verdicts.checks import Status
-from loadtest.verdicts.claims import Claim, describe_claims
 from loadtest.verdicts.metrics import Trait, metrics_with
 from loadtest.verdicts.situation_text import LESSONS
-from loadtest.verdicts.situations import SituationResult
+lazy from deploy.cli.terminal import plain_console
+lazy from deploy.operations.outage_text import DRILL, tell
 lazy from loadtest.drills.runner import DrillResult
 lazy from loadtest.drills.verdict.result import RunResult
+lazy from loadtest.evidence.customers import Impact
+lazy from loadtest.evidence.latency import FaultLatency
+lazy from loadtest.evidence.losses import WRONG_PAYMENTS
+lazy from loadtest.reports import latency_text
+lazy from loadtest.reports.capacity_text import capacity_table
+lazy from loadtest.reports.compare import seconds
+lazy from loadtest.reports.figure_rows import FigureRow, list_drill_rows, to_row
+lazy from loadtest.reports.load_text import conclude_load_test
+lazy from loadtest.reports.request_tables import type_table
+lazy from loadtest.reports.verdict_text import describe_verdict, list_details
+lazy from loadtest.reports.words import filled, word
+lazy from loadtest.verdicts.claims import Claim, describe_claims
+lazy from loadtest.verdicts.situations import SituationResult
 
 _WIDTH = 140
 """Minimum console width; a narrower one truncates table cells."""

@@ -6,15 +6,15 @@ from typing import Final
 
 import click
 
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.cli import options
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import poll_nodes
-from deploy.local.folder import Folder
 from deploy.local.line_record import ALLOW_FLAG
 from deploy.topology import Topology
 from loadtest.client.services import OFFERED, Service
-from node.acquirers.policy import list_routes
+lazy from deploy.clusters.cluster_status import poll_nodes
+lazy from deploy.local.folder import Folder
+lazy from node.acquirers.policy import list_routes
 
 allow_option: Final = click.option(
     ALLOW_FLAG, is_flag=True, help="Let test payments reach acquirers that are not simulated."

@@ -22,7 +22,8 @@ from deploy.cli.screenshot import save_screenshot
 from deploy.cli.terminal import plain_console
 from deploy.clusters.interface import NETWORK
 from deploy.inputs import values
-from deploy.local.open import Kind, enter
+from deploy.local.kinds import Kind
+from deploy.local.open import enter
 from deploy.state import PROJECT
 from loadtest.availability.assumptions import Assumptions, load_assumptions
 from loadtest.availability.measurements import (

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from deploy.local.open import Kind
+from deploy.local.kinds import Kind
 from deploy.topology import find as find_topology
 from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.drill import LIGHT_RATE, Drill, DrillError, unsupported_steps

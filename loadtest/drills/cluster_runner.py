@@ -10,7 +10,8 @@ import msgspec
 from deploy.clusters import ClusterError
 from deploy.clusters.directory import directory
 from deploy.clusters.interface import TERMINALS, Cluster
-from deploy.local.open import choose, opened
+from deploy.local.kinds import choose
+from deploy.local.open import opened
 from deploy.topology import Topology, find
 from loadtest.drills.control.nemesis import Nemesis
 from loadtest.drills.control.operators import CutoverRehearsal, ScriptedOperator

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.clusters.interface import Cluster

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-lazy from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
+lazy from coordinator.tls.connections import CERTIFICATE
+lazy from coordinator.tls.names import CLUSTER_CA
 
 _TIMEOUT_S: Final = 1.0
 _ADVICE: Final = (

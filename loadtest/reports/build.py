@@ -9,7 +9,7 @@ from typing import Final
 
 from deploy.bilingual import same
 from deploy.clusters.interface import SITE
-from deploy.local.open import Kind
+from deploy.local.kinds import Kind
 from deploy.operations.outage_model import OutageAccount
 from deploy.topology import Topology
 from loadtest.checkers import Harm, count_harm

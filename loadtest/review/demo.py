@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from deploy.local.open import Kind
+from deploy.local.kinds import Kind
 from deploy.topology import Topology
 from loadtest.client.services import OFFERED
 from loadtest.drills.definition.drill import Drill

@@ -10,7 +10,7 @@ import msgspec
 from deploy.bilingual import BilingualText, same
 from deploy.topology import Topology
 from loadtest.client.services import OFFERED
-from loadtest.drills.control.operators import RecoveryPath, recovery_path
+from loadtest.drills.control.operator_policy import RecoveryPath, recovery_path
 from loadtest.evidence.downtime import DowntimeEnd
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports import page

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from deploy.topology import Topology
 from loadtest.availability.rules import Rules, rules_for
 from loadtest.availability.state import Fault, State
-from loadtest.drills.control.operators import OperatorPolicy, RecoveryPath, recovery_path
+from loadtest.drills.control.operator_policy import OperatorPolicy, RecoveryPath, recovery_path
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review.scenarios import SCENARIOS, Scenario
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from deploy.topology import DEFAULT, Topology, check, find, with_test_acquirers
 from deploy.topology.acquirers import simulate_all
 from deploy.topology.derived import OLD_SYSTEM, resized
-from loadtest.drills.control.operators import OperatorPolicy
+from loadtest.drills.control.operator_policy import OperatorPolicy
 from loadtest.drills.definition.built_in_topologies import is_unchanged_built_in
 from loadtest.review.combinations import Coverage, plan_runs
 from loadtest.review.observations import Impact, Run, find_latest_node_cpu

@@ -5,10 +5,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from deploy.bilingual import BilingualText
-from deploy.local.open import Kind
+from deploy.local.kinds import Kind
 from deploy.topology import Topology
 from loadtest.drills import targets
-from loadtest.drills.control.operators import OperatorPolicy, RecoveryPath, recovery_path
+from loadtest.drills.control.operator_policy import OperatorPolicy, RecoveryPath, recovery_path
 from loadtest.drills.definition.drill import Drill, Load, Thresholds
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.machine import SlowDisk

@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.acquirer.storage import BooksError
 from deploy.clusters import ClusterError
 from deploy.clusters.directory import directory

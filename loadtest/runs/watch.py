@@ -5,9 +5,9 @@ from dataclasses import replace
 from typing import Final
 
 from deploy.clusters.interface import Cluster
-from deploy.clusters.node_client import WRITER, NodeStatus, leader_of
 from deploy.topology import Topology
 from loadtest.evidence.events import LAG_MAX, Admitted, EventLog
+lazy from deploy.clusters.node_client import WRITER, NodeStatus, leader_of
 
 POLL_INTERVAL_S: Final = 0.25
 """Status polling interval. Polling faster would take CPU from the load."""

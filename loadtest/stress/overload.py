@@ -17,7 +17,8 @@ import grpc.aio
 import psutil
 import uvloop
 
-from coordinator.tls.connections import Role, dial
+from coordinator.tls.connections import dial
+from coordinator.tls.names import Role
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
 from loadtest.evidence.metrics import quantile

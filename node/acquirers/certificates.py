@@ -6,7 +6,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final
 
-from coordinator.tls.identity import CertificateError
+from coordinator.tls.names import CertificateError
 from coordinator.tls.trust import read_certificates
 from kessai_wire.control_pb2 import AcquirerStatus
 from node.settings import Acquirer

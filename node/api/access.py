@@ -14,7 +14,8 @@ import grpc.aio
 
 from coordinator.records import PROBE_KEY
 from coordinator.tls.connections import Credentials
-from coordinator.tls.identity import ALL, MONITORING_ROLES, CertificateError, Identity, Role
+from coordinator.tls.identity import ALL, MONITORING_ROLES, Identity
+from coordinator.tls.names import CertificateError, Role
 from kessai_wire import settlement_pb2 as pb
 from node.api.errors import INOPERATIVE, Rejection, refuse
 from node.api.forwarding import PEER_CERTIFICATE, relayed_certificate

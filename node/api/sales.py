@@ -12,7 +12,7 @@ import grpc
 import msgspec
 
 from coordinator.tls.connections import Credentials
-from coordinator.tls.identity import Role
+from coordinator.tls.names import Role
 from kessai_wire import control_pb2 as pb
 from node.api.control import SERVICE, Context
 from node.api.errors import UNREADABLE, refuse

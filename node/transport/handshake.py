@@ -12,7 +12,8 @@ from typing import Annotated, Final
 import msgspec
 
 from coordinator.configuration import ReplicaId
-from coordinator.tls.connections import CertificateError, Credentials, Role
+from coordinator.tls.connections import Credentials
+from coordinator.tls.names import CertificateError, Role
 from node.replication.log import Count
 from node.transport.frames import WIRE_FORMAT, Codec
 

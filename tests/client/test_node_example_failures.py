@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from coordinator.tls.identity import Role
+from coordinator.tls.names import Role
 from deploy.tls import certificates
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementServicer, add_SettlementServicer_to_server

@@ -17,7 +17,7 @@ import pytest
 
 import kessai
 from coordinator.runtime.addresses import split_address
-from coordinator.tls.identity import Role
+from coordinator.tls.names import Role
 from deploy.clusters.directory import directory
 from deploy.tls import certificates
 from kessai import Client, RetryPolicy

@@ -13,7 +13,8 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.records import Keys
-from coordinator.tls.connections import Credentials, Role
+from coordinator.tls.connections import Credentials
+from coordinator.tls.names import Role
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.etcd_health import healthy
 from deploy.clusters.interface import Ability

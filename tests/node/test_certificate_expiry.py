@@ -4,7 +4,8 @@ import time
 
 import pytest
 
-from coordinator.tls.connections import Credentials, Role
+from coordinator.tls.connections import Credentials
+from coordinator.tls.names import Role
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import node_status
 from deploy.operations.alarms import alarms

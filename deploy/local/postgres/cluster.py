@@ -13,11 +13,11 @@ import msgspec
 
 from deploy.clusters import ClusterError, database
 from deploy.clusters.database import DatabaseStatus
-from deploy.clusters.interface import NETWORK, Ability
 from deploy.clusters.node_client import NodeStatus, leader_of
 from deploy.clusters.subprocesses import run_or_raise
 from deploy.clusters.waiting import wait_for_process
 from deploy.environment import child_environment
+from deploy.local.kinds import PATRONI_ABILITIES, POSTGRES_ABILITIES, Kind
 from deploy.local.netns import NetnsCluster
 from deploy.local.postgres import patroni, programs
 from deploy.local.postgres.roles import with_database_roles
@@ -46,7 +46,7 @@ WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = '{role}') \gexec
 class PostgresCluster(ProcessCluster):
     """Local nodes whose ledger is in the database that the topology's DSN names."""
 
-    ABLE: ClassVar = frozenset({Ability.KILL, Ability.PAUSE})
+    ABLE: ClassVar = POSTGRES_ABILITIES
 
     def recorded_id(self) -> str:
         """Returns the cluster id saved by an earlier start; "" if there is none.
@@ -122,7 +122,7 @@ class PatroniCluster(PostgresCluster):
     server. `statuses` reports the servers' roles (see `with_database_roles`).
     """
 
-    ABLE: ClassVar = PostgresCluster.ABLE | {Ability.NEW_DISK}
+    ABLE: ClassVar = PATRONI_ABILITIES[Kind.PROCESSES]
 
     @cached_property
     def servers(self) -> dict[str, PatroniServer]:
@@ -364,4 +364,4 @@ class PatroniCluster(PostgresCluster):
 class NetnsPatroniCluster(NetnsCluster, PatroniCluster):
     """A Patroni cluster with one network namespace per host."""
 
-    ABLE: ClassVar = PatroniCluster.ABLE | NETWORK
+    ABLE: ClassVar = PATRONI_ABILITIES[Kind.NETNS]

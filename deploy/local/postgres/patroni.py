@@ -7,7 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA
+from coordinator.tls.connections import CERTIFICATE
+from coordinator.tls.names import CLUSTER_CA
 from deploy.clusters import ClusterError
 from deploy.clusters.database import API_USER
 from deploy.local.postgres.programs import LOCAL_PARAMETERS

@@ -11,7 +11,7 @@ from coordinator.runtime.atomic_files import (
     write_atomically,
 )
 from coordinator.runtime.clocks import wall_ms
-from coordinator.tls.connections import CertificateError, Role
+from coordinator.tls.names import CertificateError, Role
 from deploy.clusters import ClusterError
 from deploy.clusters.acquirer_status import find_stopped_services
 from deploy.merchants.leader import LeaderConnection, NoLeaderError

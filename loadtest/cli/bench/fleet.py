@@ -12,7 +12,7 @@ from coordinator.runtime.open_files import raise_file_limit
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import TopologyFile, cli_errors
-from deploy.local.open import Kind
+from deploy.local.kinds import Kind
 from deploy.plurals import count_of
 from deploy.topology import PLAIN, Firewall, Topology
 from loadtest.bench.clusters import cluster_target, enter_namespace

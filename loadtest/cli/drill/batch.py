@@ -17,13 +17,13 @@ import click
 
 from deploy.cli.json_output import print_result, progress_printer
 from deploy.cli.language import tr
-from deploy.packages import add_extra
 from deploy.state import PROJECT
 from deploy.topology import find as find_topology
 from loadtest.cli.drill.exit_status import NotRunError, as_not_run
 from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN, junit_option
 from loadtest.drills.definition.drill import DrillError, catalogue, find, path_of
-from loadtest.reports.junit import junit_xml
+lazy from deploy.packages import add_extra
+lazy from loadtest.reports.junit import junit_xml
 
 COMMAND: Final = (sys.executable, str(PROJECT / "kessai.py"), "drill", "run", "--json")
 

@@ -19,8 +19,8 @@ from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK
+from deploy.local.kinds import Kind
 from deploy.local.network import namespaces
-from deploy.local.open import Kind, enter
 from deploy.state import STATE
 from loadtest.cli.drill.execution import progress_display
 from loadtest.cli.output import COLOURS, is_explaining, is_verbose, show
@@ -45,6 +45,7 @@ from loadtest.review.plan import Job, ReviewError
 from loadtest.review.scenarios import SWITCH, batches
 from loadtest.runs.folders import create_evidence_folder, reserve_cluster_folder
 from loadtest.runs.progress import CurrentStep
+lazy from deploy.local.open import enter
 
 _WIDTH: Final = 80
 _LABEL_WIDTH: Final = 16

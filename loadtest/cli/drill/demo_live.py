@@ -22,7 +22,7 @@ from deploy.cli.language import tr
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Cluster
 from deploy.clusters.node_client import leader_of
-from deploy.local.open import Kind, enter, opened
+from deploy.local.kinds import Kind
 from deploy.local.program import end_all
 from deploy.local.run_link import DEMO
 from deploy.local.started import CLUSTERS
@@ -56,6 +56,7 @@ from loadtest.runs.folders import create_evidence_folder, link_cluster, reserve_
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.repair import repair
 from loadtest.runs.seal import write_json
+lazy from deploy.local.open import enter, opened
 
 _LIGHT_RATE: Final = 20.0
 _POLL_INTERVAL_S: Final = 0.5

@@ -1,34 +1,34 @@
 """Runs one drill for a command, and prints its progress and result."""
 
 import shlex
-import statistics
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
+lazy import statistics
 
 import msgspec
-from rich.console import Console
-from rich.text import Text
+lazy from rich.console import Console
+lazy from rich.text import Text
 
 from deploy.cli.language import tr
-from deploy.local.open import Kind, choose
+from deploy.local.kinds import Kind, choose
 from deploy.local.started import CLUSTERS
 from deploy.state import STATE
 from deploy.topology import find as find_topology
 from loadtest.cli.drill.live import LiveDrills
 from loadtest.cli.output import is_verbose, show
-from loadtest.drills.cluster_runner import run_drill
 from loadtest.drills.definition.drill import Drill
-from loadtest.drills.file_traffic import FileTraffic
-from loadtest.drills.game_day.blind import withhold
-from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import Progress
 from loadtest.runs.folders import link_cluster, reserve_cluster_folder
-from loadtest.runs.progress import CurrentStep, ProgressReporter
+lazy from loadtest.drills.cluster_runner import run_drill
+lazy from loadtest.drills.file_traffic import FileTraffic
+lazy from loadtest.drills.game_day.blind import withhold
+lazy from loadtest.drills.runner import DrillResult, RunOptions
+lazy from loadtest.runs.progress import CurrentStep, ProgressReporter
 
 _ROOT: Final = STATE / "runs" / "drill"
 

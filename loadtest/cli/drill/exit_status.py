@@ -14,7 +14,7 @@ from deploy.state import describe_error
 from deploy.topology import TopologyError
 from loadtest.cli.verdict_status import EXIT_CODES, NOT_RUN, JunitCommand
 from loadtest.drills.definition.drill import DrillError
-from loadtest.load.generator import GeneratorFailed
+lazy from loadtest.load.generator import GeneratorFailed
 
 
 class NotRunError(click.UsageError):

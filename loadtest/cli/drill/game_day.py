@@ -12,13 +12,12 @@ from typing import Final
 
 import click
 from msgspec.structs import replace
-from rich.console import Console
+lazy from rich.console import Console
 
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_json
-from deploy.cli.terminal import plain_console
 from deploy.clusters.interface import Ability, NotAble
-from deploy.local.open import KINDS, PATRONI_KINDS, Kind, enter
+from deploy.local.kinds import Kind
 from deploy.state import STATE
 from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import Topology
@@ -33,15 +32,17 @@ from loadtest.cli.output import verbose_option
 from loadtest.cli.params import refuse_options
 from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.cli.watch import keep_open, start_live_page, watch_option
-from loadtest.drills.attached.preflight import require_supported
 from loadtest.drills.definition.drill import Drill, Load, load
 from loadtest.drills.definition.scaling import scale_thresholds
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.machine import WrongClock
 from loadtest.drills.faults.network import Cut
-from loadtest.drills.game_day.drill_file import format_drill, save_drill
-from loadtest.drills.game_day.generator import GameDaySettings, generate
-from loadtest.drills.runner import DrillResult
+lazy from deploy.cli.terminal import plain_console
+lazy from deploy.local.open import KINDS, PATRONI_KINDS, enter
+lazy from loadtest.drills.attached.preflight import require_supported
+lazy from loadtest.drills.game_day.drill_file import format_drill, save_drill
+lazy from loadtest.drills.game_day.generator import GameDaySettings, generate
+lazy from loadtest.drills.runner import DrillResult
 
 _DEFAULT_TOPOLOGY: Final = "renewed-3node"
 _DEFAULT_RATE: Final = 100.0

@@ -7,27 +7,27 @@ from dataclasses import asdict
 import click
 
 from coordinator.runtime.installation import doc_path
-from deploy.cli.actions import operator, record_action, record_result
 from deploy.cli.changes import changes_cluster
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import TOPOLOGY_VARIABLE, cli_errors, cluster_of, topology_option
 from deploy.clusters.interface import NotAble
-from deploy.hosts.cluster import SshCluster
 from deploy.local.started import CLUSTERS
 from deploy.topology import Topology, with_certificates
 from deploy.topology import find as find_topology
 from loadtest.cli.drill.live import SafetyOptions
 from loadtest.cli.drill.options import find_drill
 from loadtest.cli.real_acquirers import refuse_real_acquirers
-from loadtest.drills.attached import preflight
-from loadtest.drills.attached.lock import DrillLock
-from loadtest.drills.attached.runner import AttachedDrillRunner, stop_drill
 from loadtest.drills.definition.drill import Drill, DrillError, catalogue, find
-from loadtest.drills.file_traffic import FileTraffic
-from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.load import MeasureCapacity
 from loadtest.evidence.ruling import Ruling
-from loadtest.runs.progress import ProgressReporter
+lazy from deploy.cli.actions import operator, record_action, record_result
+lazy from deploy.hosts.cluster import SshCluster
+lazy from loadtest.drills.attached import preflight
+lazy from loadtest.drills.attached.lock import DrillLock
+lazy from loadtest.drills.attached.runner import AttachedDrillRunner, stop_drill
+lazy from loadtest.drills.file_traffic import FileTraffic
+lazy from loadtest.drills.runner import DrillResult, RunOptions
+lazy from loadtest.runs.progress import ProgressReporter
 
 
 class HostDrills:

@@ -7,16 +7,16 @@ from typing import Final, Protocol
 
 import click
 
-from deploy.cli.actions import is_interactive
 from deploy.cli.params import Duration
 from deploy.hosts.agent.fault import MAX_FAULT_S
 from loadtest.cli.params import option_group, refuse_options
 from loadtest.cli.real_acquirers import allow_option
 from loadtest.drills.control.guard import SafetyLimits
 from loadtest.drills.definition.drill import Drill
-from loadtest.drills.file_traffic import FileTraffic
-from loadtest.drills.runner import DrillResult, RunOptions
-from loadtest.runs.progress import ProgressReporter
+lazy from deploy.cli.actions import is_interactive
+lazy from loadtest.drills.file_traffic import FileTraffic
+lazy from loadtest.drills.runner import DrillResult, RunOptions
+lazy from loadtest.runs.progress import ProgressReporter
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,18 +18,18 @@ from loadtest.cli.system_option import NEEDS_CLUSTER
 from loadtest.drills.control.guard import SafetyLimits
 from loadtest.drills.definition.drill import RETRIES, Drill, path_of
 from loadtest.drills.faults.command import Command
-from loadtest.drills.file_traffic import FileTraffic
-from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps.base import describe_step
-from loadtest.own_system.books.jobs import sharing_start_up
-from loadtest.own_system.books.system import OwnSystem
-from loadtest.own_system.drill import definition, retries
-from loadtest.own_system.drill.operations import require_active
-from loadtest.own_system.drill.runner import SystemDrillRunner
 from loadtest.own_system.drill.time_limits import fit_limits, list_holds
 from loadtest.own_system.sending.capabilities import check_mix, list_methods
-from loadtest.own_system.sending.traffic import SALES
-from loadtest.runs.progress import ProgressReporter
+lazy from loadtest.drills.file_traffic import FileTraffic
+lazy from loadtest.drills.runner import DrillResult, RunOptions
+lazy from loadtest.own_system.books.jobs import sharing_start_up
+lazy from loadtest.own_system.books.system import OwnSystem
+lazy from loadtest.own_system.drill import definition, retries
+lazy from loadtest.own_system.drill.operations import require_active
+lazy from loadtest.own_system.drill.runner import SystemDrillRunner
+lazy from loadtest.own_system.sending.traffic import SALES
+lazy from loadtest.runs.progress import ProgressReporter
 
 _CLUSTER_OPTIONS: Final = {
     *("run_all", "settled", "topology", "on", "watch", "allow_real_acquirers"),

@@ -10,10 +10,10 @@ from deploy.cli.params import Duration
 from loadtest.cli.load_options import FILE_OPTIONS, FileOptions, print_understood
 from loadtest.cli.params import option_group, refuse_options
 from loadtest.drills.definition.drill import Drill, DrillError
-from loadtest.drills.file_traffic import FileTraffic
 from loadtest.load.mix import Mix
 from loadtest.load.mix_file import read_mix
-from loadtest.load.timed_file import TimedFile
+lazy from loadtest.drills.file_traffic import FileTraffic
+lazy from loadtest.load.timed_file import TimedFile
 
 _WARM_UP_S: Final = 2.0
 

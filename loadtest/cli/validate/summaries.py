@@ -14,7 +14,7 @@ from deploy.inputs.tables.mapping import (
 )
 from deploy.inputs.values import InputError
 from deploy.japan_time import local
-from deploy.local.open import choose
+from deploy.local.kinds import choose
 from deploy.merchants import registry_file
 from deploy.merchants.notices import settings as notice_settings
 from deploy.operations import service_windows

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from coordinator.keyvalue import EtcdRequestError
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.clusters import ClusterError, patience
 from deploy.hosts.cluster import SshCluster
 from loadtest.drills.attached.lock import DrillLock

@@ -9,8 +9,8 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
-from statistics import fmean
 from typing import Final
+lazy from statistics import fmean
 
 from deploy.clusters.clock import Clock
 from loadtest.drills.control.load_control import LoadControl
@@ -18,11 +18,11 @@ from loadtest.evidence.payments import MAX_ERROR_PERCENT, SLOW_MS
 from loadtest.evidence.saturation import USED_SHARE, Bottleneck, HeldPeak, Saturation
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import MAX_TERMINALS
-from loadtest.runs.machine_load import find_cpu_limit
 from loadtest.runs.memory import peak_memory_mib
-from loadtest.stress.cpu_limit import read_cpu_s
 from loadtest.verdicts.metrics import Metric
 from loadtest.verdicts.server_size import estimate_cores, round_up
+lazy from loadtest.runs.machine_load import find_cpu_limit
+lazy from loadtest.stress.cpu_limit import read_cpu_s
 
 MIN_NODE_CPU: Final = 0.01
 MAX_NODE_CPU: Final = 1024

@@ -7,12 +7,12 @@ from typing import Final, Protocol
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability, Cluster
 from deploy.clusters.roles import NoTarget, RoleSnapshot, find, within
-from deploy.local.program import ProgramFailed
 from loadtest.drills import targets
-from loadtest.drills.control.recovery_cores import RecoveryCores
 from loadtest.drills.faults import Fault
 from loadtest.evidence.events import EventLog, Healed, Injected, Observed
 from loadtest.runs.watch import POLL_INTERVAL_S, ClusterObserver, DrillFailed, StepCheckFailed
+lazy from deploy.local.program import ProgramFailed
+lazy from loadtest.drills.control.recovery_cores import RecoveryCores
 
 _LEADER_WITHIN_MS: Final = 5_000.0  # a busy machine may not answer at the first look
 _CONFIRM_WITHIN_S: Final = 5.0

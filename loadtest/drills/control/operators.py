@@ -1,6 +1,5 @@
 """Scripted operators that follow the runbooks during a drill."""
 
-import enum
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -10,18 +9,18 @@ from typing import Final
 
 from coordinator.configuration import SwitchRefused, majority, switch_refusal
 from coordinator.keyvalue import EtcdRequestError
-from coordinator.monitor.settings import Mode
 from deploy.clusters import ClusterError, cluster_status
-from deploy.clusters.interface import NETWORK, Cluster
+from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import ControlError, is_in_sync
 from deploy.local import etcd
 from deploy.operations import site_switch
-from deploy.operations.cutover import Step, old_system_within
+from deploy.operations.cutover import BACK, Step, old_system_within
 from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.forced_promotion import Promotion
 from deploy.operations.last_site import LastSiteTakeover, resume_site
 from deploy.operations.site_rejoin import SiteRejoin
 from deploy.topology import Topology
+from loadtest.drills.control.operator_policy import OperatorPolicy, RecoveryPath, recovery_path
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.machine import SlowDisk
 from loadtest.drills.faults.network import Lossy, LossyNode, LossySwitch, Slow
@@ -46,52 +45,6 @@ _RESYNC_TIMEOUT_S: Final = 15.0
 
 _DEGRADING_FAULTS: Final = (Lossy, LossyNode, LossySwitch, Slow, SlowDisk)
 """Under these faults a site goes on approving payments, even while its status checks time out."""
-
-
-class OperatorPolicy(enum.StrEnum):
-    """What the operator does when payments have stopped.
-
-    `RUNBOOK` fails over only where failover is manual. `FAIL_OVER` does so on any topology whose
-    standby can serve alone, and powers off an active site that cannot be fenced. Neither forces a
-    failover away from a site that still serves.
-    """
-
-    RUNBOOK = "runbook"
-    FAIL_OVER = "fail-over"
-    WAIT = "wait"
-
-
-class RecoveryPath(enum.StrEnum):
-    """How service can be restored after an outage. The values are log messages."""
-
-    ONE_SITE = "there is no standby site, so waiting for the repair"
-    AUTOMATIC = "failover is automatic, so no operator action is taken"
-    REPAIR = "the standby does not cover network failures, so waiting for the repair"
-    DATABASE = "waiting for the database to fail over"
-    MANUAL = "a manual failover is required"
-    WAIT = "the operator chooses to wait for the repair"
-
-
-def recovery_path(
-    topology: Topology, done: Sequence[Fault], policy: OperatorPolicy = OperatorPolicy.RUNBOOK
-) -> RecoveryPath:
-    """Return which kind of recovery to expect: automatic, manual failover, or only by repair.
-
-    PostgreSQL and single-site clusters each have a kind of their own.
-    """
-    if topology.postgres:
-        return RecoveryPath.DATABASE
-    if len(topology.sites) < 2:
-        return RecoveryPath.ONE_SITE
-    if policy is OperatorPolicy.WAIT:
-        return RecoveryPath.WAIT
-    is_automatic = topology.coordinators and topology.switching.mode is Mode.AUTOMATIC
-    if is_automatic and policy is OperatorPolicy.RUNBOOK:
-        return RecoveryPath.AUTOMATIC
-    of_network = bool(done) and all(fault.needs & NETWORK for fault in done)
-    if of_network and not topology.operators.network_failures:
-        return RecoveryPath.REPAIR
-    return RecoveryPath.MANUAL
 
 
 class ScriptedOperator:
@@ -326,8 +279,6 @@ class ScriptedOperator:
         """Whether the node `name` is currently an in-sync replica."""
         return is_in_sync(self._observer.statuses(), name)
 
-
-BACK: Final = "back"
 
 _ONE, _OTHER = "one@rehearsal", "other@rehearsal"
 _HOURS_MS: Final = 6 * 3600 * 1000

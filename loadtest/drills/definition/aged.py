@@ -5,7 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from deploy.clusters.interface import Ability, NotAble
-from deploy.local.open import Kind
+from deploy.local.kinds import Kind
 from deploy.topology import Topology
 from loadtest.drills.definition.drill import Drill
 from loadtest.drills.steps.repair import AwaitRecovery

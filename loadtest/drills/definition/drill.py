@@ -19,14 +19,13 @@ from deploy.clusters.interface import Ability
 from deploy.inputs import files, schema
 from deploy.inputs.problems import Problems
 from deploy.inputs.values import InputError, did_you_mean
-from deploy.local.open import Kind
+from deploy.local.kinds import Kind
+from deploy.operations.cutover import BACK, old_system_within
 from deploy.operations.cutover import STEPS as CUTOVER_STEPS
-from deploy.operations.cutover import old_system_within
 from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import WITH_ACQUIRERS, Topology, TopologyError, fit_defaults, rules
 from deploy.topology import find as find_topology
 from loadtest.client.services import OFFERED
-from loadtest.drills.control.operators import BACK
 from loadtest.drills.definition import aliases
 from loadtest.drills.definition.keys import check_choice, check_non_negative, correct_misspelt_keys
 from loadtest.drills.definition.mix import include_mix

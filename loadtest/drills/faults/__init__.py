@@ -9,8 +9,8 @@ import msgspec
 
 from deploy.clusters.interface import Ability, Cluster, Impairment
 from deploy.topology import Topology
-from loadtest.drills.halt_reason import cause_of
 from loadtest.drills.targets import TargetKind, kind_of
+lazy from loadtest.drills.halt_reason import cause_of
 
 
 class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):

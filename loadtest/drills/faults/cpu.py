@@ -12,7 +12,7 @@ from deploy.clusters.interface import Ability, Cluster
 from deploy.clusters.roles import nodes_within
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import TargetKind
-from loadtest.stress.cpu_limit import cpu_limit
+lazy from loadtest.stress.cpu_limit import cpu_limit
 
 
 @dataclass

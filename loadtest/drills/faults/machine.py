@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from deploy.clusters.interface import Ability, Cluster
 from deploy.clusters.roles import nodes_within
 from loadtest.drills.faults import Fault
-from loadtest.drills.halt_reason import cause_of
 from loadtest.drills.targets import TargetKind
-from node.replication.interface import HaltCause
-from node.storage.faults import DiskFault
+lazy from loadtest.drills.halt_reason import cause_of
+lazy from node.replication.interface import HaltCause
+lazy from node.storage.faults import DiskFault
 
 
 class SlowDisk(Fault, frozen=True, tag="slow-disk"):

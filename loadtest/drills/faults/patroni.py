@@ -4,11 +4,11 @@ from collections.abc import Sequence
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Ability, Cluster
-from deploy.local.postgres.cluster import PatroniCluster
-from deploy.local.postgres.server import PatroniServer
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import TargetKind
+lazy from deploy.local.postgres.cluster import PatroniCluster
+lazy from deploy.local.postgres.server import PatroniServer
 
 
 class KillPatroni(Fault, frozen=True, tag="kill-patroni"):

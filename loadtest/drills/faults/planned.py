@@ -6,11 +6,11 @@ from typing import Final
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Cluster
-from deploy.clusters.node_client import leader_of
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import TargetKind
 from loadtest.runs.watch import StepCheckFailed, StepCheckTimedOut
+lazy from deploy.clusters.node_client import leader_of
 
 _HANDOVER_S: Final = 10.0
 _ATTEMPTS: Final = 3

@@ -11,7 +11,6 @@ from deploy.clusters.clock import Clock
 from deploy.clusters.interface import Ability, Cluster
 from loadtest.drills.control.load_control import LoadControl
 from loadtest.drills.control.nemesis import FaultInjector, Nemesis
-from loadtest.drills.control.operators import CutoverRehearsal, ScriptedOperator
 from loadtest.drills.prometheus.alert_watch import AlertWatch
 from loadtest.drills.targets import resolve_site
 from loadtest.evidence.events import (
@@ -25,8 +24,13 @@ from loadtest.runs.watch import (
     WaitTimeout,
 )
 from loadtest.verdicts.metrics import Metric
+lazy from loadtest.drills.control.operators import CutoverRehearsal, ScriptedOperator
 
 _LEADER_WITHIN_S: Final = 10.0
+
+# A dataclass evaluates its annotations, which would resolve the lazy import. An alias defers that.
+type _Operator = ScriptedOperator
+type _Rehearsal = CutoverRehearsal
 
 
 class LoadContext(Protocol):
@@ -67,10 +71,10 @@ class StepContext:
     observer: ClusterObserver
     nemesis: Nemesis
     load: LoadControl
-    operators: ScriptedOperator
+    operators: _Operator
     log: EventLog
     survey: Callable[[float], ServicesProbed]
-    rehearsal: CutoverRehearsal | None = None
+    rehearsal: _Rehearsal | None = None
     initial_site: str = ""
     alerts: AlertWatch | None = None
     peak_latency_limits_ms: Mapping[Metric, float] = field(default_factory=dict)

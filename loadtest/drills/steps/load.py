@@ -30,8 +30,8 @@ from loadtest.evidence.events import (
 from loadtest.evidence.saturation import HeldPeak, Saturation
 from loadtest.load.plan import Progress
 from loadtest.runs.watch import DrillFailed
-from loadtest.stress.cpu_limit import cpu_limit
-from loadtest.stress.overload import OverloadPlan, run_overload
+lazy from loadtest.stress.cpu_limit import cpu_limit
+lazy from loadtest.stress.overload import OverloadPlan, run_overload
 
 
 class Steady(Step, frozen=True, tag="steady"):

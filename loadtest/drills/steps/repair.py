@@ -2,12 +2,12 @@
 
 from typing import Final
 
-from deploy.operations.reconfiguration.safety import ready
-from loadtest.drills.control.operators import OperatorPolicy
+from loadtest.drills.control.operator_policy import OperatorPolicy
 from loadtest.drills.steps.base import LoadContext, Step, StepContext
 from loadtest.runs.watch import (
     WaitTimeout,
 )
+lazy from deploy.operations.reconfiguration.safety import ready
 
 
 class Heal(Step, frozen=True, tag="heal"):

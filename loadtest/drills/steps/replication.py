@@ -4,9 +4,7 @@ from contextlib import suppress
 from typing import Final
 
 from deploy.clusters.interface import Cluster
-from deploy.clusters.node_client import NodeStatus
 from deploy.local.folder import Folder
-from deploy.local.processes import ProcessCluster
 from loadtest.drills.steps.base import Step, StepContext, wait_if_required
 from loadtest.evidence.events import (
     Injected,
@@ -23,8 +21,10 @@ from loadtest.runs.watch import (
     describe_leader,
     replication_gaps,
 )
-from node.storage.database import DATABASE
-from node.storage.recovery import DISK
+lazy from deploy.clusters.node_client import NodeStatus
+lazy from deploy.local.processes import ProcessCluster
+lazy from node.storage.database import DATABASE
+lazy from node.storage.recovery import DISK
 
 _CYCLE_POLL_S: Final = 0.05  # a batch that is noticed late adds to the loss
 

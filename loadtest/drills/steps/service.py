@@ -1,6 +1,5 @@
 """The drill steps that check what terminals and operators see of the service."""
 
-from deploy.operations.alarms import alarms
 from loadtest.drills.old_drill_files import alarm_contains
 from loadtest.drills.steps.base import Step, StepContext
 from loadtest.runs.watch import (
@@ -9,6 +8,7 @@ from loadtest.runs.watch import (
     StepCheckTimedOut,
     WaitTimeout,
 )
+lazy from deploy.operations.alarms import alarms
 
 
 class Services(Step, frozen=True, tag="services"):

@@ -5,7 +5,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from deploy.clusters.roles import NoTarget
-from deploy.local.postgres.cluster import NetnsPatroniCluster
+from deploy.local.kinds import PATRONI_ABILITIES, Kind
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
 from loadtest.drills.steps.base import Step
@@ -26,7 +26,7 @@ def _needs_embedded_engine(step: Step | Fault, topology: Topology) -> str:
     """Return why a step cannot run on the PostgreSQL engine, or "" if it can."""
     if topology.postgres is None:
         return ""
-    if lacking := step.needs - NetnsPatroniCluster.ABLE:
+    if lacking := step.needs - PATRONI_ABILITIES[Kind.NETNS]:
         return f"a PostgreSQL cluster does not support {', '.join(sorted(lacking))}"
     if isinstance(step, AwaitPruned | AwaitRedundancy | SnapshotTaken):
         return "the PostgreSQL engine has no replication log"

@@ -19,8 +19,9 @@ import pytest
 from cryptography import x509
 
 from coordinator.keyvalue import Changed, Listing
-from coordinator.tls.connections import RELOAD_S, CertificateError, Credentials, Role
+from coordinator.tls.connections import RELOAD_S, Credentials
 from coordinator.tls.identity import read_identity
+from coordinator.tls.names import CertificateError, Role
 from coordinator.tls.revocations import UNREADABLE, Revocations
 from deploy.tls import certificates
 from deploy.topology import find

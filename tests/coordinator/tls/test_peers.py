@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from coordinator.tls import connections
-from coordinator.tls.connections import CACHE_S, SHOPS_CA, CertificateError, Credentials, Role
+from coordinator.tls.connections import CACHE_S, Credentials
+from coordinator.tls.names import SHOPS_CA, CertificateError, Role
 from coordinator.tls.peers import VerifiedPeers
 from coordinator.tls.trust import TrustStore
 from deploy.tls import authority, certificates

@@ -22,7 +22,8 @@ from deploy.backup.archive_reader import ArchiveReader
 from deploy.backup.archiver import Archiver
 from deploy.backup.repository import Repository
 from deploy.backup.target import DirectoryTarget
-from deploy.local.open import Kind, opened
+from deploy.local.kinds import Kind
+from deploy.local.open import opened
 from deploy.operations.alarms import alarms, faults
 from deploy.topology import Retention, Simulation, find, standard_acquirers, with_test_acquirers
 from deploy.topology.toml_file import topology_toml

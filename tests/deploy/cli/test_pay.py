@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from coordinator.tls.connections import CertificateError
+from coordinator.tls.names import CertificateError
 from deploy.cli import pay
 from kessai_client import discovery, wire
 from kessai_client.exceptions import JournalError

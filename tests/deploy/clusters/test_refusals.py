@@ -10,7 +10,8 @@ import grpc
 import msgspec
 import pytest
 
-from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA, Credentials, Role
+from coordinator.tls.connections import CERTIFICATE, Credentials
+from coordinator.tls.names import CLUSTER_CA, Role
 from deploy import topology
 from deploy.clusters.cluster_status import fetch_status
 from deploy.operations.alarms import alarms

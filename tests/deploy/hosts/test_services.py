@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.local import etcd
 from deploy.merchants import EXAMPLE
 from deploy.state import PROJECT, STATE

@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pytest
 
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.hosts.environment_file import read_environment
 from deploy.incident.known_secrets import secrets_in_file
 from deploy.incident.log_buffer import Line, LogBuffer

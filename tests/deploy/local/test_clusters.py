@@ -22,8 +22,9 @@ from deploy.clusters.interface import Ability, Cut, NotAble
 from deploy.local import etcd
 from deploy.local.etcd_startup import EtcdDegraded, EtcdStartup
 from deploy.local.folder import Folder
+from deploy.local.kinds import Kind, choose
 from deploy.local.network import namespaces
-from deploy.local.open import Kind, choose, enter
+from deploy.local.open import enter
 from deploy.local.ports import PortBusy, check_free, check_local
 from deploy.local.processes import ProcessCluster
 from deploy.local.program import ProcessRecord, Program, ProgramFailed

@@ -14,7 +14,8 @@ from deploy.clusters.interface import Ability
 from deploy.local.containers import IMAGE, DockerCluster
 from deploy.local.docker import compose, engine, image
 from deploy.local.folder import Folder
-from deploy.local.open import Kind, enter
+from deploy.local.kinds import Kind
+from deploy.local.open import enter
 from deploy.local.tools import apt
 from deploy.local.tools.tool import Tool
 from deploy.state import PROJECT

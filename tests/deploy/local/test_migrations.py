@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from google.protobuf import json_format
 from msgspec.structs import replace
 
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.cli import options
 from deploy.cli.cluster import up
 from deploy.clusters import ClusterError

@@ -14,7 +14,8 @@ import deploy.cli.options
 from deploy.cli.options import topology_option, topology_or_default
 from deploy.local import started
 from deploy.local.folder import Folder
-from deploy.local.open import Kind, opened
+from deploy.local.kinds import Kind
+from deploy.local.open import opened
 from deploy.local.program import Program
 from deploy.local.source_file import remember_source
 from deploy.topology import Topology, with_certificates

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from playwright.sync_api import expect
 
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.clusters.node_client import AcquirerStatus
 from deploy.merchants.status.app import serving
 from deploy.merchants.status.monitor import Monitor, Snapshot

@@ -19,7 +19,8 @@ from deploy.clusters.etcd_health import Health
 from deploy.clusters.interface import TERMINALS
 from deploy.clusters.node_client import is_in_sync, node_status
 from deploy.clusters.roles import within
-from deploy.local.open import choose, enter, opened
+from deploy.local.kinds import choose
+from deploy.local.open import enter, opened
 from deploy.operations.alarms import alarms
 from deploy.operations.alarms.causes import group_alarms
 from deploy.operations.redundancy import lost_redundancy

@@ -13,14 +13,16 @@ from coordinator.etcd.client import EtcdClient
 from coordinator.etcd.external import ExternalEtcd
 from coordinator.keyvalue import Delete, Get, Put, Refused, Unavailable, Unchanged
 from coordinator.records import Keys
-from coordinator.tls.connections import CERTIFICATE, CLUSTER_CA, CertificateError, Role, credentials
+from coordinator.tls.connections import CERTIFICATE, credentials
+from coordinator.tls.names import CLUSTER_CA, CertificateError, Role
 from deploy.backup import BackupError, install
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.etcd_client import admin
 from deploy.environment import child_environment
 from deploy.local import etcd
-from deploy.local.open import Kind, opened
+from deploy.local.kinds import Kind
+from deploy.local.open import opened
 from deploy.local.processes import ProcessCluster
 from deploy.local.program import Program
 from deploy.operations import etcd_auth

@@ -10,7 +10,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from coordinator.tls.connections import Role, credentials
+from coordinator.tls.connections import credentials
+from coordinator.tls.names import Role
 from deploy.clusters.node_client import OPTIONS
 from deploy.environment import child_environment
 from deploy.local import postmasters

@@ -11,7 +11,8 @@ from psycopg.conninfo import conninfo_to_dict
 from coordinator.runtime.settings import dump
 from deploy.clusters.interface import NotAble
 from deploy.hosts.database_files import relocate_dsn
-from deploy.local.open import Kind, opened
+from deploy.local.kinds import Kind
+from deploy.local.open import opened
 from deploy.local.postgres.patroni import synchronous_count
 from deploy.topology import FOLDER, TopologyError, decode, find, load, with_certificates
 from deploy.topology.postgres import Postgres, format_dsn

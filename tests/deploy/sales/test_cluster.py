@@ -5,7 +5,8 @@ from datetime import date
 import httpx
 import pytest
 
-from deploy.local.open import Kind, opened
+from deploy.local.kinds import Kind
+from deploy.local.open import opened
 from deploy.sales.certificates import client_context
 from deploy.sales.server import serving
 from deploy.topology import find

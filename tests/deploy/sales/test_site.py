@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from coordinator.runtime.clocks import wall_ms
 from coordinator.tls.connections import CERTIFICATE
-from coordinator.tls.identity import Role, read_identity
+from coordinator.tls.identity import read_identity
+from coordinator.tls.names import Role
 from deploy.cli.console import current_topology
 from deploy.cli.sales import enrol
 from deploy.inputs.values import parse_datetime

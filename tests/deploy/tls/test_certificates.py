@@ -15,7 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from coordinator.tls.connections import Credentials, Role
+from coordinator.tls.connections import Credentials
+from coordinator.tls.names import Role
 from coordinator.tls.revocations import is_revoked, read_revocations
 from coordinator.tls.trust import read_certificates
 from deploy.cli.certificates import parse_holder, parse_serial

@@ -14,7 +14,8 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from coordinator.keyvalue import EtcdRequestError
-from coordinator.tls.connections import CertificateError, Credentials, Role
+from coordinator.tls.connections import Credentials
+from coordinator.tls.names import CertificateError, Role
 from deploy.clusters.cluster_status import with_etcd
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster

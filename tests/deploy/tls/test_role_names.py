@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.tls.connections import Credentials
-from coordinator.tls.identity import Role
+from coordinator.tls.names import Role
 from deploy import topology
 from deploy.hosts.archive import host_archive
 from deploy.tls import certificates

@@ -18,7 +18,8 @@ from deploy.hosts.archive import host_archive
 from deploy.inputs.values import InputError
 from deploy.local.docker import compose
 from deploy.local.folder import Folder
-from deploy.local.open import Kind, opened
+from deploy.local.kinds import Kind
+from deploy.local.open import opened
 from deploy.state import PROJECT
 from deploy.tls import authority, certificates
 from deploy.tls.checks import check_acquirers

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from deploy.local.open import Kind
+from deploy.local.kinds import Kind
 from loadtest.cli import compare
 from loadtest.cli.compare import AFTER_FAILED, ALL_GOOD, NOT_KNOWN, exit_status
 from loadtest.cli.compare import compare as command

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from deploy.clusters.interface import NETWORK
 from deploy.clusters.roles import RoleSnapshot
 from deploy.clusters.roles import find as find_targets
+from deploy.local.kinds import choose
 from deploy.local.network.layout import Layout
 from deploy.local.network.network import translated
-from deploy.local.open import choose
 from deploy.state import PROJECT
 from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import find as find_topology

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from coordinator.monitor.settings import Mode
 from deploy.clusters import roles
 from deploy.clusters.interface import NETWORK, Ability
-from deploy.local.open import Kind
+from deploy.local.kinds import Kind
 from deploy.topology import Host, Topology, find
 from loadtest.cli.drill.game_day import supported_by
 from loadtest.drills.attached.preflight import require_supported

@@ -12,13 +12,8 @@ from coordinator.monitor.settings import Mode, Switching
 from deploy.clusters.node_client import NodeStatus
 from deploy.topology import Operators, Topology, find
 from loadtest.drills.control import operators
-from loadtest.drills.control.operators import (
-    NOTE_PREFIX,
-    OperatorPolicy,
-    RecoveryPath,
-    ScriptedOperator,
-    recovery_path,
-)
+from loadtest.drills.control.operator_policy import OperatorPolicy, RecoveryPath, recovery_path
+from loadtest.drills.control.operators import NOTE_PREFIX, ScriptedOperator
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.machine import SlowDisk
 from loadtest.drills.faults.network import Lossy, LossySwitch, SwitchDown

@@ -18,7 +18,8 @@ from click.testing import CliRunner
 
 from deploy.clusters.directory import directory
 from deploy.clusters.node_client import leader_of
-from deploy.local.open import Kind, opened
+from deploy.local.kinds import Kind
+from deploy.local.open import opened
 from deploy.state import PROJECT
 from deploy.topology import find
 from loadtest.cli.report import verify

@@ -14,7 +14,8 @@ from typing import NamedTuple
 import pytest
 
 from deploy.clusters.directory import directory
-from deploy.local.open import Kind, opened
+from deploy.local.kinds import Kind
+from deploy.local.open import opened
 from deploy.topology import find
 from loadtest.client.history_file import read
 from loadtest.drills.verdict.verify import verify

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from deploy.state import PROJECT
 from deploy.topology import FOLDER
 from loadtest.cli import review as command
-from loadtest.drills.control.operators import OperatorPolicy
+from loadtest.drills.control.operator_policy import OperatorPolicy
 from loadtest.drills.verdict.verify import verify
 from loadtest.review.scenarios import LEADER, SCENARIOS, STEADY
 from loadtest.review.store import RESULTS, ReviewStore

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from rich.cells import cell_len
 
 from deploy.clusters import ClusterError
-from deploy.local.open import Kind
+from deploy.local.kinds import Kind
 from deploy.topology import find
 from loadtest.cli.drill import demo_compare
 from loadtest.client.history import Result

@@ -6,9 +6,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from coordinator.etcd.external import ExternalEtcd
+from deploy.local.kinds import Kind
 from deploy.local.network.layout import Layout
 from deploy.local.network.network import site_delays, translated
-from deploy.local.open import Kind
 from deploy.topology import DEFAULT, FOLDER, TopologyError, find
 from loadtest.cli.review import MAX_NODES, parse_counts
 from loadtest.drills.definition import drill

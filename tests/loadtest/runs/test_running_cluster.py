@@ -10,11 +10,12 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from coordinator.tls.identity import Role
+from coordinator.tls.names import Role
 from deploy.clusters import ClusterError
 from deploy.clusters.directory import directory
 from deploy.clusters.node_client import Control, leader_of
-from deploy.local.open import Kind, opened
+from deploy.local.kinds import Kind
+from deploy.local.open import opened
 from deploy.state import PROJECT
 from deploy.topology import Endpoint, Topology, find
 from loadtest.checkers import Verdict, run_checkers

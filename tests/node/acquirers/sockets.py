@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, suppress
 from msgspec.structs import replace
 
 from coordinator.runtime.clocks import wall_ms
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.tls.authority import sign
 from kessai_wire.values import Dcc, Service
 from node.acquirers.connection import connect_to_acquirer

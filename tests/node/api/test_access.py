@@ -14,7 +14,8 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from coordinator.tls.connections import Credentials, Role, dial
+from coordinator.tls.connections import Credentials, dial
+from coordinator.tls.names import Role
 from deploy.tls import certificates
 from deploy.topology import find
 from kessai_wire import control_pb2, settlement_pb2

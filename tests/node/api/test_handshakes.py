@@ -12,7 +12,8 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from coordinator.runtime.addresses import join_address
-from coordinator.tls.connections import Credentials, Role, dial
+from coordinator.tls.connections import Credentials, dial
+from coordinator.tls.names import Role
 from deploy.tls import certificates
 from deploy.topology import find
 from kessai_client.wire import SHARED_SERVER_NAME

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from coordinator.tls.connections import dial
-from coordinator.tls.identity import Role
+from coordinator.tls.names import Role
 from kessai_wire import control_pb2 as pb
 from kessai_wire.control_pb2_grpc import ControlStub
 from node.api import access, retention

@@ -16,7 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.runtime.settings import dump
-from coordinator.tls.identity import Role
+from coordinator.tls.names import Role
 from deploy.cli import options
 from deploy.clusters.node_client import leader_of
 from deploy.local.observe import is_suspended

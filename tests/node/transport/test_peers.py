@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace as with_fields
 
 from coordinator.configuration import ReplicaId
-from coordinator.tls.connections import CLUSTER_CA, SHOPS_CA, Credentials
+from coordinator.tls.connections import Credentials
+from coordinator.tls.names import CLUSTER_CA, SHOPS_CA
 from deploy.tls import certificates
 from deploy.topology import find
 from node.replication.log import Entry

@@ -22,7 +22,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.merchants.fields import parse_recipient
 from deploy.merchants.notices.channels import Channels
 from deploy.merchants.notices.settings import Retry, Settings, Smtp, Webhooks

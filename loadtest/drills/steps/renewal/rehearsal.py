@@ -21,9 +21,9 @@ from deploy.merchants.registry import Registry
 from deploy.merchants.status import app as status_page
 from deploy.merchants.status.monitor import Monitor
 from deploy.operations import cutover, service_windows
+from deploy.operations.cutover import BACK
 from deploy.sales import certificates
 from deploy.sales import server as sales_site
-from loadtest.drills.control.operators import BACK
 from loadtest.drills.steps.base import StepContext
 from loadtest.drills.steps.cutover import Cutover
 from loadtest.drills.steps.renewal import expectations, probes

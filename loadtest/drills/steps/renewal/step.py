@@ -11,14 +11,14 @@ from coordinator.runtime.installation import install_advice
 from deploy.clusters import ClusterError
 from deploy.inputs.tables.mapping import read_mapping
 from deploy.inputs.values import InputError
-from deploy.local.processes import ProcessCluster
-from deploy.merchants import EXAMPLE, registry_file
-from deploy.merchants.registry import Registry
-from deploy.operations import service_windows
-from deploy.packages import add_extra
 from loadtest.drills.steps.base import Step, StepContext
 from loadtest.runs.watch import DrillFailed
 from node.ledger.windows import Window
+lazy from deploy.local.processes import ProcessCluster
+lazy from deploy.merchants import EXAMPLE, registry_file
+lazy from deploy.merchants.registry import Registry
+lazy from deploy.operations import service_windows
+lazy from deploy.packages import add_extra
 
 
 class Renewal(Step, frozen=True, tag="renewal"):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from deploy.local.open import Kind, choose
+from deploy.local.kinds import Kind, choose
 from loadtest.checkers import Finding, Verdict
 from loadtest.cli import mutants
 from loadtest.drills.definition import drill as drills
