@@ -339,6 +339,18 @@ def test_restricted_libraries_are_imported_only_where_allowed() -> None:
     assert not found, "\n".join(found)
 
 
+def test_servers_have_no_lazy_imports() -> None:
+    """A late import would stall a payment, and after an update it would mix two releases."""
+    found = [
+        location(path, node.lineno)
+        for path in sources()
+        if within(module(path), ("node", "coordinator", "kessai_wire"))
+        for node in statements(parsed(path))
+        if isinstance(node, ast.Import | ast.ImportFrom) and node.is_lazy
+    ]
+    assert not found, "\n".join(found)
+
+
 def test_no_server_asks_dns_for_its_own_name() -> None:
     found = [
         f"{location(path, line)}: {name} looks up its address; use coordinator.runtime.wsgi_server"

@@ -1,6 +1,7 @@
 """A cluster's sites, nodes, etcd members and timings, read from TOML (docs/topology.md)."""
 
 from deploy.topology.acquirers import Acquirer, Simulation, standard_acquirers
+from deploy.topology.endpoint import Endpoint
 from deploy.topology.firewall import Firewall
 from deploy.topology.hosts import Host, HostService
 from deploy.topology.loader import (
@@ -20,7 +21,6 @@ from deploy.topology.model import (
     PLAIN,
     REPLICATION_ABOVE,
     Coordinator,
-    Endpoint,
     EtcdMember,
     Node,
     Operators,

@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path
 from typing import Annotated, ClassVar, Final
@@ -16,6 +15,7 @@ from coordinator.runtime.settings import WILDCARDS, path_addresses
 from coordinator.tls.names import CLUSTER_CA, Role
 from deploy.inputs import schema
 from deploy.topology.acquirers import AcquiredService, Acquirer
+from deploy.topology.endpoint import Endpoint
 from deploy.topology.firewall import Firewall
 from deploy.topology.hosts import Host
 from deploy.topology.postgres import LOCAL_ROLE, DatabaseServer, Patroni, Postgres, format_dsn
@@ -30,21 +30,6 @@ REPLICATION_ABOVE: Final = 400
 
 PLAIN: Final = TLS_OFF
 """The `tls` value that disables encryption and authentication."""
-
-
-# A dataclass evaluates its annotations, which would resolve the lazy import. An alias defers that.
-type _Credentials = Credentials
-
-
-@dataclass(frozen=True, slots=True)
-class Endpoint:
-    """A node's control address (`host:port`) and the client credentials to use there."""
-
-    address: str
-    tls: _Credentials | None = None
-
-    def __str__(self) -> str:
-        return self.address
 
 
 class Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

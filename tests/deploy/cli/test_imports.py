@@ -26,6 +26,16 @@ def test_status_and_pay_import_nothing_that_starts_or_runs_a_node():
 
 
 @pytest.mark.soak(ci=True)
+def test_pay_imports_neither_etcds_client_nor_cryptography():
+    assert list_imports("pay") & {"aetcd", "cryptography"} == set()
+
+
+@pytest.mark.soak(ci=True)
+def test_drill_imports_no_cluster_backend_until_it_runs_one():
+    assert list_imports("drill") & {"aetcd", "grpc", "deploy.local.processes"} == set()
+
+
+@pytest.mark.soak(ci=True)
 def test_load_and_drill_import_no_docker_web_server_or_simulator():
     imported = list_imports("load", "drill")
     assert {"loadtest.cli.load", "loadtest.cli.drill.commands"} <= imported

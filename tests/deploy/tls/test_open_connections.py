@@ -9,6 +9,7 @@ import pytest_asyncio
 from coordinator.monitor.probe import GrpcProbeChannel
 from coordinator.records import PROBE_KEY, Reach
 from coordinator.tls import connections as tls
+from coordinator.tls.names import Role
 from deploy.clusters.node_client import StatusPoll
 from deploy.tls import certificates
 from deploy.topology import Endpoint, find
@@ -41,7 +42,7 @@ async def node(tmp_path, monkeypatch):
 
 async def test_coordinator_probe_is_served_after_the_ca_is_replaced(node, tmp_path):
     def issue():
-        return certificates.issue(tmp_path, TOPOLOGY.cluster, tls.Role.COORDINATOR, "ca")
+        return certificates.issue(tmp_path, TOPOLOGY.cluster, Role.COORDINATOR, "ca")
 
     channel = GrpcProbeChannel(node, tls.Credentials(issue()))
     try:

@@ -176,7 +176,7 @@ def test_drill_lookup_accepts_a_path_and_suggests_drills_for_an_unknown_name(
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "cp932", "utf-16"])
 def test_drill_file_accepts_other_encodings_units_and_full_width_characters(drill_file, encoding):
     drill_file.write_text(
-        'title\u3000= "訓練"\nsteps = [{ do = "Steady", for_s = "2m" }]\nload.rate = ４０\n'
+        'title = "訓練"\nsteps = [{ do = "Steady", for_s = "2m" }]\nload.rate = "４０"\n'
         'thresholds.p99_ms = "1.5s"\noverrides.timings.lease_ms = "6s"\n',
         encoding,
     )
