@@ -102,13 +102,11 @@ def test_relative_links_and_anchors_resolve(page: Path) -> None:
         assert not anchor or anchor in anchors(target), f"{path}#{anchor}"
 
 
-HISTORY_PAGES = (ROOT / "CHANGELOG.md", DOCS / "upgrading.md", *DOCS.glob("upgrading/*.md"))
+HISTORY_PAGES = (ROOT / "CHANGELOG.md", DOCS / "upgrading.md")
 # An abbreviated commit hash has a letter and a digit; a version is not part of an address.
 COMMIT = re.compile(r"(?<![\w./-])(?=\d*[a-f])(?=[a-f]*\d)[\da-f]{7,40}\b")
-# An option's value and a link are not history, nor is the release on which a figure was measured.
-VERSION = re.compile(
-    r"(?<![\w.])(?<!--client )(?<!, Kessai )(?<!from-)(?<!before-)0\.\d+\.\d+(?!\.?\d)"
-)
+# An option's value is not history, nor is the release on which a figure was measured.
+VERSION = re.compile(r"(?<![\w.])(?<!--client )(?<!, Kessai )0\.\d+\.\d+(?!\.?\d)")
 
 
 def past_releases(text: str) -> set[str]:
@@ -236,7 +234,6 @@ def test_manual_index_lists_every_page_or_the_index_of_its_folder() -> None:
     indexes = {
         "operations": "operations/README.md",
         "decisions": "decisions/README.md",
-        "upgrading": "upgrading.md",
     }
     for folder, name in indexes.items():
         index = (DOCS / name).resolve()
