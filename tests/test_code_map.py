@@ -33,7 +33,6 @@ CORE = {
     "send load": "loadtest/client loadtest/load loadtest/stress",
     "judge a run": "loadtest/evidence loadtest/checkers loadtest/verdicts loadtest/reports",
     "run a command": "deploy/cli loadtest/cli",
-    "keep old scripts working": "loadtest/compat",
 }
 EXTENSION_PATHS = [module.replace(".", "/") for module in EXTENSIONS]
 

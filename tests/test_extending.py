@@ -1,4 +1,4 @@
-"""Runs the examples of docs/extending.md, current and as released, in a copy of the project."""
+"""Runs the examples of docs/extending.md in a copy of the project."""
 
 import json
 import os
@@ -18,15 +18,8 @@ from tests.deploy.small import on_free_ports
 from tests.loadtest.sample_evidence import generate_evidence
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGES = {
-    path.parent.name: path.read_text()
-    for path in (
-        ROOT / "docs/extending.md",
-        ROOT / "tests/compatibility/releases/a6be0eb/extending.md.txt",
-    )
-}
-# The page and heading that now have an example of the released guide.
-MOVED = {
+# The page and heading of each example that is on another page.
+ELSEWHERE = {
     "A drill": ("drill-files.md", "Write a drill"),
     "A load scenario": ("scenarios.md", "Several kinds of terminal"),
 }
@@ -44,57 +37,34 @@ print(verdict.ruling, *map(sentence, log.events), sep="\\n")
 RUN_CHECKERS = """
 import json, sys
 from pathlib import Path
-from loadtest.checkers import ask_all
+from loadtest.checkers import run_checkers
 from loadtest.evidence import bundle
-findings = ask_all(bundle.read(Path(sys.argv[1])))
+findings = run_checkers(bundle.read(Path(sys.argv[1])))
 print(json.dumps({each.checker: each.verdict for each in findings}))
 """
 
 
-def printed(page: str, heading: str, kind: str) -> str:
-    """Return the first code block in language `kind` under `heading` of a guide page."""
-    text = PAGES[page]
-    if page == "docs" and heading in MOVED:
-        name, heading = MOVED[heading]
-        text = (ROOT / "docs" / name).read_text()
+def printed(heading: str, kind: str) -> str:
+    """Return the first code block in language `kind` under `heading` of the guide."""
+    name, heading = ELSEWHERE.get(heading, ("extending.md", heading))
+    text = (ROOT / "docs" / name).read_text()
     section = text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
     found = re.search(rf"^```{kind}\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     assert found, f"{heading} shows no {kind}"
     return found[1]
 
 
-def versions(heading: str, kind: str) -> list[str]:
-    """Return one guide page per distinct version of an example, so identical ones run once."""
-    return list({printed(page, heading, kind): page for page in PAGES}.values())
-
-
-def with_current_paths(diff: str) -> str:
-    """Rewrite the file paths in a released patch to the files that now hold its lines.
-
-    docs/upgrading/ describes these moves.
-    """
-    header = "--- a/{0}\n+++ b/{0}\n".format
-    services = header("node/ledger/services.py")
-    diff = diff.replace(header("node/ledger/commands.py"), header("proto/kessai_wire/values.py"))
-    return re.sub(
-        re.escape(services) + r"(@@[^\n]* ALLOWED:.*?\n)(?=@@)",
-        lambda hunk: header("proto/kessai_wire/services.py") + hunk[1] + services,
-        diff,
-        flags=re.DOTALL,
-    )
-
-
 class Project:
     """A copy of the project with the example service, and a small running cluster."""
 
-    def __init__(self, root: Path, page: str) -> None:
+    def __init__(self, root: Path) -> None:
         self.root = root
         self.gateway = root / ".kessai/clusters/one-site/certificates/gateway"
         for name in ("proto", "node", "coordinator", "deploy", "loadtest"):
             shutil.copytree(ROOT / name, root / name)  # with bytecode, which saves compiling it
         for name in ("kessai.py", "pyproject.toml"):
             shutil.copy(ROOT / name, root)
-        (root / "service.diff").write_text(with_current_paths(printed(page, "A service", "diff")))
+        (root / "service.diff").write_text(printed("A service", "diff"))
         subprocess.run(["git", "apply", "service.diff"], cwd=root, check=True)
         self.run("proto/build_hook.py")
         text = on_free_ports(ROOT / "deploy/topologies/one-site-3node.toml")
@@ -131,18 +101,10 @@ class Project:
         return rows
 
 
-@pytest.fixture(
-    scope="module",
-    params=[
-        pytest.param(page, marks=pytest.mark.soak if number else ())
-        for number, page in enumerate(versions("A service", "diff"))
-    ],
-)
-def project(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Project]:
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
     """Yield a project for trying the extension examples, with its cluster running."""
-    made = Project(tmp_path_factory.mktemp("extended"), request.param)
+    made = Project(tmp_path_factory.mktemp("extended"))
     try:
         made.run("kessai.py", "up", "--topology", "small.toml")
         yield made
@@ -157,9 +119,8 @@ def test_documented_plain_locust_command_runs_against_a_cluster(project: Project
 
 
 @pytest.mark.soak(ci=True)
-@pytest.mark.parametrize("page", versions("A load scenario", "python"))
-def test_documented_load_scenario_runs_from_its_own_file(project: Project, page: str) -> None:
-    (project.root / "credit.py").write_text(printed(page, "A load scenario", "python"))
+def test_documented_load_scenario_runs_from_its_own_file(project: Project) -> None:
+    (project.root / "credit.py").write_text(printed("A load scenario", "python"))
     names = {row["name"] for row in project.locust("credit.py")}
     assert "CREDIT SALE" in names
     assert names <= {"CREDIT SALE", "CREDIT REFUND"}
@@ -173,55 +134,45 @@ def test_documented_new_service_accepts_payments(project: Project) -> None:
     assert "QR code" in slip
 
 
-def add_checkers(project: Project) -> None:
-    """Write each guide page's example checker into the project."""
-    for page in PAGES:
-        checker = project.root / "loadtest" / "checkers" / f"reference_numbers_{page}.py"
-        checker.write_text(printed(page, "A checker", "python"))
+def add_checker(project: Project) -> None:
+    """Write the guide's example checker into the project."""
+    checker = project.root / "loadtest" / "checkers" / "reference_numbers.py"
+    checker.write_text(printed("A checker", "python"))
 
 
 @pytest.mark.soak(ci=True)
 def test_documented_checker_is_discovered_and_passes_on_valid_evidence(project, tmp_path):
     """The docs' example custom result checker is auto-loaded and passes on a valid test run."""
-    add_checkers(project)
+    add_checker(project)
     folder = generate_evidence(actions=20).write(tmp_path)
     found = json.loads(project.run("-c", RUN_CHECKERS, str(folder)).stdout)
-    assert {found[f"reference_numbers_{page}"] for page in PAGES} == {"pass"}
+    assert found["reference_numbers"] == "pass"
 
 
 @pytest.mark.soak(ci=True)
-@pytest.mark.parametrize("page", versions("A drill", "toml"))
-def test_documented_new_drill_is_valid(page, tmp_path):
-    (tmp_path / "mine.toml").write_text(printed(page, "A drill", "toml"))
+def test_documented_new_drill_is_valid(tmp_path):
+    (tmp_path / "mine.toml").write_text(printed("A drill", "toml"))
     assert any(isinstance(step, Kill) for step in drill.load(tmp_path / "mine.toml").steps)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("page", versions("A drill", "toml"))
-def test_documented_new_drill_runs_with_the_new_checker(project: Project, page: str) -> None:
+def test_documented_new_drill_runs_with_the_new_checker(project: Project) -> None:
     """The docs' example fault scenario also runs the example custom checker, which passes."""
-    (project.root / "mine.toml").write_text(printed(page, "A drill", "toml"))
-    add_checkers(project)
+    (project.root / "mine.toml").write_text(printed("A drill", "toml"))
+    add_checker(project)
     # On a busy machine the drill may miss its steady state, but the checkers still run.
     done = project.run("kessai.py", "drill", "run", "mine.toml", "--json", status=2)
     (run,) = json.loads(done.stdout)["runs"]
     assert "kill" in done.stderr
     found = {each["checker"]: each["verdict"] for each in run["findings"]}
-    assert {found[f"reference_numbers_{each}"] for each in PAGES} == {"pass"}
+    assert found["reference_numbers"] == "pass"
 
 
 @pytest.mark.soak(ci=True)
-@pytest.mark.parametrize(
-    "page",
-    [
-        pytest.param(page, marks=() if page == "docs" else pytest.mark.soak(ci=True))
-        for page in PAGES
-    ],
-)
-def test_documented_new_fault_is_injected_and_healed(project: Project, page: str) -> None:
+def test_documented_new_fault_is_injected_and_healed(project: Project) -> None:
     fault = project.root / "loadtest" / "drills" / "faults" / "flapping.py"
-    fault.write_text(printed(page, "A fault", "python"))
-    (project.root / "flapping.toml").write_text(printed(page, "A fault", "toml"))
+    fault.write_text(printed("A fault", "python"))
+    (project.root / "flapping.toml").write_text(printed("A fault", "toml"))
     ruling, *happened = project.run("-c", IN_VIRTUAL_TIME, "flapping.toml").stdout.splitlines()
     assert ruling == "pass"
     assert any(line.startswith("flapping a") for line in happened)

@@ -16,7 +16,6 @@ import kessai_client
 from kessai_client import system
 from kessai_client.installation import warn_if_installed_twice
 from kessai_wire import settlement_pb2_grpc, validation, values
-from loadtest.client import system as earlier_path
 from node.ledger import commands
 from node.ledger import validation as ledger_validation
 from tests.environments import (
@@ -64,8 +63,6 @@ def test_kessai_and_kessai_client_export_every_public_name():
 def test_kessai_exports_the_classes_of_a_system_file_beside_the_clients_names():
     for name in system.__all__:
         assert getattr(kessai, name) is getattr(system, name)
-    for name in ("Commands", "Outcome", "Payment", "Reply", "System"):
-        assert getattr(kessai, name) is getattr(earlier_path, name)
     assert sorted(kessai.__all__) == sorted({*kessai_client.__all__, *system.__all__, "main"})
     assert not hasattr(kessai, "ClassVar")
 
