@@ -134,8 +134,7 @@ def reference():
         table(("option of `kessai` itself", "default", "meaning"), options),
     ]
     for (title, _), entries in SECTIONS.items():
-        visible = [entry for entry in entries if entry.summary]
-        rows = [(link(f"kessai {entry.name}"), prose(entry.summary)) for entry in visible]
+        rows = [(link(f"kessai {entry.name}"), prose(entry.summary)) for entry in entries]
         blocks += [f"**{title}**", table(("command", "purpose"), rows)]
     for context in subcommands(root):
         blocks += section(context)

@@ -90,7 +90,6 @@ def test_command_reference_has_visible_commands_and_no_path_of_the_checkout(webs
     page = website / "docs/commands.html"
     headings = read_page(page).anchors
     assert {"kessai-load", "kessai-drill-run", "kessai-backup-archive-find"} <= headings
-    assert "kessai-site-switch-back" not in headings  # deprecated, and therefore hidden
     text = page.read_text("utf-8")
     assert "--max-p50-ms" in text
     assert f"{DOCS}/" not in text

@@ -11,7 +11,6 @@ from deploy.topology import Topology
 ALTERNATIVES: Final = {
     "handover": "`{patronictl} switchover`",
     "site switch": "`{patronictl} switchover`, or `{patronictl} failover` if there is no primary",
-    "site switch-back": "`{patronictl} switchover`",
     "pause": "`{patronictl} pause`",
     "resume": "`{patronictl} resume`",
     "new-disk": "`{patronictl} reinit`",

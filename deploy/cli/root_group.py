@@ -32,12 +32,12 @@ IsProduct = Callable[[Mapping[str, Any]], bool]
 
 
 class Entry(NamedTuple):
-    """A subcommand. `module` defines it under its name. Without a summary it is hidden."""
+    """A subcommand. `module` defines it under its name."""
 
     name: str
     module: str
-    summary: str = ""
-    summary_ja: str = ""
+    summary: str
+    summary_ja: str
 
 
 class Suggestion(NamedTuple):
@@ -112,7 +112,6 @@ class RootGroup(click.Group):
                     [
                         (entry.name.ljust(width), tr(entry.summary, entry.summary_ja))
                         for entry in entries
-                        if entry.summary
                     ]
                 )
         with formatter.section(tr(*_EXAMPLES_TITLE)):

@@ -67,7 +67,7 @@ def current_output(folder):
         "report": (folder / "report.json").read_bytes(),
         "review": kessai("review", "--published", "--json", "--out", folder / "review").stdout,
         "sim": kessai("sim", "--seeds", 1, "--jobs", 1, "--json").stdout,
-        "sim --seed": kessai("sim", "--seed", 1, "--story", "--json").stdout,
+        "sim --seed": kessai("sim", "--seed", 1, "--json").stdout,
         "status": status_json.document(seen(both())),
         "outage status": status_json.document(outage),
         "verify": kessai("verify", evidence.folder, "--json").stdout,

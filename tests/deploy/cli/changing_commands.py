@@ -162,7 +162,6 @@ CHANGING = (
         ("promotion-with-loss",),
         only_site_b,
     ),
-    Case("site switch-back", "", ("switch-asked",), after_switch),
     Case("site cancel-takeover", "", (), takeover_interrupted),
     Case("site rejoin", "", ("given-up",), after_takeover),
     Case("site resume", "--confirm a", ("site-resumed",), site_b_waiting),
@@ -204,7 +203,7 @@ OTHERS = {
         backup verify, bundle, certificates check, certificates create, certificates issue, compose,
         cutover status, drill check, drill list, drill new, drill show, drill steps, events,
         incident collect, incident scan, lab clean, logs, merchants export, merchants list,
-        monitoring, notices list, notices retry, notices secret, report, sales enrol, site status,
+        monitoring, notices list, notices retry, notices secret, report, sales enrol,
         status, upgrade plan, validate, verify, window list""",
     "serve, or run another program": """
         backup run, console, docker, etcdctl, etcdutl, exporter, notices serve, patronictl,
@@ -214,8 +213,8 @@ OTHERS = {
         acquirer simulate, database dump, database import""",
     "end with a verdict or a measurement": """
         bench, bench audit, bench backup, bench fleet, bench merchants, bench reconcile,
-        bench sales, bench system, bench verdict, bench-audit, bench-backup, bench-merchants,
-        bench-sales, capacity, compare, cutover rehearse, demo, drill random, drill run, model,
+        bench sales, bench system, bench verdict,
+        capacity, compare, cutover rehearse, demo, drill random, drill run, model,
         mutants, review, sim""",
 }
 """The remaining commands, by what they do instead."""

@@ -174,7 +174,7 @@ def test_cutover_rehearsal_covers_both_maintenance_windows():
 @pytest.mark.alone  # it uses the checkout's own cluster folder
 def test_merchant_benchmark_reports_approved_payments_in_every_phase():
     options = "-t one-site-3node --terminals 2000 --rounds 1 --seconds 1 --in-flight 2 --json"
-    output = subprocess.check_output([*KESSAI, "bench-merchants", *options.split()], cwd=PROJECT)
+    output = subprocess.check_output([*KESSAI, "bench", "merchants", *options.split()], cwd=PROJECT)
     phases = json.loads(output)["phases"]
     assert [len(each) for each in phases.values()] == [2, 1, 1]
     assert all(each["approved"] for group in phases.values() for each in group)

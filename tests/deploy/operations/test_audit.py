@@ -130,9 +130,7 @@ def test_a_routine_audit_becomes_a_full_one_while_a_node_runs_an_earlier_release
     ("flags", "scope"),
     [
         ((), "changes since"),
-        (("--no-rederive",), "changes since"),
         (("--full",), "full audit"),
-        (("--rederive",), "full audit"),
     ],
 )
 def test_audit_command_is_incremental_unless_a_full_audit_is_requested(flags, scope):

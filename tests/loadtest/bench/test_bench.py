@@ -284,8 +284,6 @@ def test_benchmark_plot_puts_higher_throughput_right_and_higher_latency_up():
         ("--fsync-ms 5 -t postgres-two-sites", "disks of PostgreSQL"),
         ("--fsync-ms -1", "--fsync-ms"),
         ("--plot .", "not a writable file"),
-        ("--mode catch-up", "kessai drill run long-absence"),
-        ("--away 3", "kessai drill run long-absence"),
     ],
 )
 def test_bench_command_refuses_invalid_options_with_a_usage_error(arguments, message):

@@ -174,8 +174,8 @@ def test_distributed_load_sends_the_same_amounts_as_one_process_despite_clock_sk
         [*shifted, *worker_command(Workers(1, 1, "127.0.0.1", port))], cli_harness.home
     ) as remote:
         distributed = (
-            "--workers=1",
-            "--away=1",
+            "--processes=1",
+            "--remote-workers=1",
             f"--master-port={port}",
             f"--csv={cli_harness.home}/out",
         )

@@ -171,7 +171,7 @@ def test_load_test_applies_a_threshold_to_declined_payments():
         ("--speed 2", "needs --replay"),
         ("--replay a.csv --rate 5", "--rate cannot be used with --replay"),
         ("--web --verify", "--verify cannot be used with --web"),
-        ("--workers 2 --terminals 1", "more workers than terminals"),
+        ("--processes 2 --terminals 1", "more workers than terminals"),
     ],
 )
 def test_load_command_refuses_an_option_that_would_have_no_effect(cli_harness, arguments, message):

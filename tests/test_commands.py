@@ -1,4 +1,4 @@
-"""The commands and options of the first release do what they did."""
+"""Commands that scripts call: their confirmations, output and exit codes."""
 
 import json
 import tomllib
@@ -12,9 +12,7 @@ from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import EventRecord
 from deploy.local.folder import Folder
 from deploy.local.program import Program
-from deploy.operations.site_switch import SwitchoverResult
 from deploy.state import PROJECT
-from loadtest.cli.mutants import mutants
 from loadtest.verification.model.instances import INSTANCES
 from loadtest.verification.model.spin import SpinResult
 from tests.compatibility.command_line import kessai
@@ -34,22 +32,6 @@ def clusters(tmp_path, monkeypatch):
 def test_version_option_prints_the_project_version():
     project = tomllib.loads((PROJECT / "pyproject.toml").read_text("utf-8"))["project"]
     assert kessai("--version").output == f"kessai {project['version']}\n"
-
-
-def test_site_status_command_prints_the_leader_and_each_sites_role(etcd):
-    with two_sites(etcd) as two:
-        sites = json.loads(run(two, "status", "--json").stdout)
-        assert "a1 leads" in run(two, "status").stdout
-    assert [(site["name"], site["role"]) for site in sites] == [("a", "active"), ("b", "standby")]
-
-
-def test_site_switch_back_command_returns_to_the_topologys_initial_active_site(monkeypatch):
-    switch = Mock(return_value=SwitchoverResult("b", "a", "a1", 7, 200, direct=False))
-    monkeypatch.setattr("deploy.cli.site.fetch_status", lambda _: Mock(active_site="b"))
-    monkeypatch.setattr("deploy.operations.site_switch.switch", switch)
-    with known(TWO) as option:
-        assert kessai("site", "switch-back", *option).exit_code == 0
-    assert switch.call_args.args[1] == "a"
 
 
 def test_confirming_data_loss_from_a_script_requires_the_right_site_name(etcd):
@@ -124,41 +106,8 @@ def test_drill_new_writes_a_valid_drill_and_overwrites_nothing(tmp_path):
     assert kessai("drill", "check", path).exit_code == 1
 
 
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [
-        ("sim --planted --write", "--write"),
-        (
-            "sim --planted --bug own-log-kept --from 4 --seeds 9 --json",
-            "own-log-kept --seed 4 --days 9 --json",
-        ),
-        (
-            "drill run --planted --fault forgets-keys --seed 2",
-            "--drills replay-applied-twice --seed 2",
-        ),
-    ],
-)
-def test_deprecated_planted_option_forwards_to_the_mutants_command(old, new, monkeypatch):
-    """The old `--planted` option runs the same bug injection as `kessai mutants`."""
-    monkeypatch.setattr(mutants, "callback", Mock())
-    kessai(*old.split())
-    kessai("mutants", *new.split())
-    forwarded, direct = mutants.callback.call_args_list
-    assert forwarded == direct
-
-
-@pytest.mark.parametrize(
-    ("line", "status"),
-    [
-        ("sim --write", 2),
-        ("sim --planted --minutes 1", 2),
-        ("drill run demo --planted", 3),
-        ("drill run", 3),
-    ],
-)
-def test_conflicting_options_are_usage_errors(line, status):
-    """`sim` and `drill run` exit with a usage error on conflicting or missing arguments."""
-    assert kessai(*line.split()).exit_code == status
+def test_drill_run_without_a_drill_is_a_usage_error():
+    assert kessai("drill", "run").exit_code == 3
 
 
 def test_model_json_reports_a_violation(monkeypatch):
