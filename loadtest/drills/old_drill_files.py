@@ -6,40 +6,6 @@ from typing import Any, Final
 _RENAMED_KEYS: Final = {"limits": "thresholds", "ground": "on"}
 _FIRST_DEFAULT_RATE: Final = 300
 _SWITCH: Final = re.compile(r"(standby-)?(switch-\d+|all-switches)|switch:.+")
-_EARLIER_ALARM_TEXTS: Final = {
-    "etcd is unreachable": "etcd does not answer",
-    "so failover is impossible now": "so nobody could take over",
-    "etcd member down": "etcd member away",
-    "etcd members down": "etcd members away",
-    "; another failure loses quorum and disables failover": (
-        ": one more, and nobody could take over"
-    ),
-    "payments unavailable": "nobody settles",
-    "one more failure stops payments": "one more loss stops settling",
-    "losing the standby site stops payments": "the loss of the standby site stops settling",
-    "site failover is impossible": "no switch is possible",
-    "one more failure in the standby site disables site failover": (
-        "one more loss in the standby site makes a switch impossible"
-    ),
-    "is active and offers": "settles and offers",
-    "new payments are stored only": "what is settled now is only",
-    "has not reported for": "has been silent for",
-    "(no heartbeat for": "(silent for",
-    "was discarded by a forced failover": "was given up and never counts again",
-    "is unreachable": "does not answer",
-    "the data of": "the disk of",
-    "no node is reachable": "no node answers",
-    "archives it and rejoins the node": "keeps its files aside and takes the node back",
-    "starts stopped nodes": "starts those that do not run",
-}
-
-
-def alarm_contains(alarm: str, text: str) -> bool:
-    """Whether an alarm's message contains `text`, in its current or an earlier wording."""
-    earlier = alarm
-    for current, old in _EARLIER_ALARM_TEXTS.items():
-        earlier = earlier.replace(current, old)
-    return text in alarm or text in earlier
 
 
 def migrate(drill: dict[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,6 @@
 """Drill files of every release load with their original meaning."""
 
 import tomllib
-from dataclasses import replace
 
 import msgspec
 import pytest
@@ -11,13 +10,10 @@ from loadtest.drills.definition.drill import from_plain, load
 from loadtest.drills.faults.network import Lossy, LossySwitch
 from loadtest.drills.steps.repair import Heal, Operators
 from loadtest.drills.steps.replication import Await, AwaitInSync
-from loadtest.drills.steps.service import Alarm
 from loadtest.evidence.events import sentence
 from loadtest.evidence.ruling import Ruling
 from loadtest.verdicts.checks import Status
 from tests.compatibility.releases import FIRST, unpack
-from tests.deploy.operations.test_status import both, seen
-from tests.loadtest.drills.test_steps import StepHarness
 from tests.loadtest.verification.simulator.drill import play_drill
 
 
@@ -110,17 +106,3 @@ def test_drill_await_step_times_out_if_the_in_sync_replica_count_differs(size, t
     verdict, _ = play_drill(drill, seed=1, keep=tmp_path)
     assert verdict.ruling is not Ruling.PASS
     assert "caught-up replicas" in verdict.course.broken + verdict.course.unplayed
-
-
-def test_drill_alarm_step_accepts_the_alarm_text_of_earlier_releases():
-    def is_raised(text, status):
-        """Whether an alarm step that expects `text` passes for the cluster status."""
-        harness = StepHarness()
-        harness.cluster.view = lambda: status
-        return not harness.run(Alarm(text)).broken
-
-    one_down = seen(both(), etcd=(True, False, True))
-    unreachable = replace(one_down, records=None, etcd_problem="timed out")
-    assert is_raised("etcd member away: e2: one more, and nobody could take over", one_down)
-    assert is_raised("etcd does not answer, so nobody could take over", unreachable)
-    assert not is_raised("etcd member away: e1", one_down)

@@ -1,6 +1,5 @@
 """The drill steps that check what terminals and operators see of the service."""
 
-from loadtest.drills.old_drill_files import alarm_contains
 from loadtest.drills.steps.base import Step, StepContext
 from loadtest.runs.watch import (
     POLL_INTERVAL_S,
@@ -63,7 +62,7 @@ class Alarm(Step, frozen=True, tag="alarm"):
             current = list(alarms(context.cluster.view()))
             raised[:] = [each.sentence for each in current]
             by_code = [each.sentence for each in current if each.kind == self.contains]
-            return [each for each in raised if alarm_contains(each, self.contains)] or by_code
+            return [each for each in raised if self.contains in each] or by_code
 
         found = context.cluster.wait(matching_alarms, self.within_s, POLL_INTERVAL_S)
         if not found:

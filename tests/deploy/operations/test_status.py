@@ -24,7 +24,6 @@ from deploy.operations.alarms import alarms as raised_by
 from deploy.operations.alarms import faults
 from deploy.operations.rolling_restart import restart_order
 from deploy.topology import DEFAULT, FOLDER, Topology, load
-from loadtest.drills.old_drill_files import alarm_contains
 from loadtest.runs.watch import replication_gaps
 from node.ledger.windows import Window
 from tests.compatibility.command_line import kessai
@@ -442,7 +441,6 @@ def test_alarms_have_codes_and_a_japanese_summary(run_status):
         }
     ]
     assert "b3 が応答しません" in run_status([DEGRADED], "--lang", "ja").output
-    assert alarm_contains(alarms(DEGRADED)[0], "b3 does not answer")
 
 
 @pytest.mark.parametrize(
