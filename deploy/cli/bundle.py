@@ -25,7 +25,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import fetch_status
 from deploy.hosts.bundle import read_bundle, write_bundle
 from deploy.hosts.package import OWN_PYTHON
-from deploy.hosts.upgrade import check_etcd_access, check_etcd_step, check_log_format, host_order
+from deploy.hosts.upgrade import check_etcd_step, check_log_format, host_order
 from deploy.local import etcd
 from deploy.local.etcd_record import EtcdRecord
 from deploy.local.folder import Folder
@@ -138,7 +138,6 @@ def plan(topology: Topology, folder: Path, force: bool, as_json: bool) -> None:
         new, status = read_bundle(folder, topology.cluster), fetch_status(topology, timeout_s=5.0)
         check_log_format(status, new)
         warnings = check_etcd_step(status, new, force=force)
-        warnings += check_etcd_access(status, new, force=force)
         hosts = [host.name for host in topology.hosts] if force else host_order(status)
     text = f"upgrade order for {new.version}: {', '.join(hosts)}"
     cluster_id = record_observed_id(topology, status.leader)

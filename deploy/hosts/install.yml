@@ -27,11 +27,10 @@
         mode: "0600"
       diff: false
 
-    # The agent of an older package has neither the check nor the option.
     - name: Apply them
       ansible.builtin.shell: >-
         {{ admin }} configure </etc/kessai/host.tar
-        {% if allow_foreign_ca | default(false) | bool %}$({{ admin }} configure --help | grep -om1 -e --allow-foreign-ca){% endif %}
+        {% if allow_foreign_ca | default(false) | bool %}--allow-foreign-ca{% endif %}
       vars:
         admin: /usr/lib/kessai/bin/admin {{ kessai_cluster | quote }}
       register: configured

@@ -1,20 +1,10 @@
 """The checks and the order of a rolling package upgrade or rollback (upgrade.yml)."""
 
-from typing import Final
-
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.hosts.bundle import Bundle
-from deploy.operations import etcd_auth
 from deploy.operations.etcd_steps import step_error, step_warning
-from deploy.operations.etcd_versions import parse_version
 from deploy.operations.rolling_restart import restart_order
-
-_LAST_FORMAT_NEEDING_STATUS: Final = 3
-"""Nodes that read no later log format exit if etcd denies them its Status RPC."""
-
-_ROOT_ONLY_STATUS: Final = (((3, 5, 28), (3, 5, 32)), ((3, 6, 0), (3, 6, 12)))
-"""The ranges of etcd versions that allow only root that RPC: first affected, fixed (etcd#21663)."""
 
 
 def check_log_format(status: ClusterStatus, bundle: Bundle) -> None:
@@ -50,33 +40,6 @@ def check_etcd_step(status: ClusterStatus, bundle: Bundle, *, force: bool) -> li
     if all(errors) and not force:
         raise ClusterError(f"{errors[0]}. Build the bundle with another KESSAI_ETCD")
     return [warning for old in running if (warning := step_warning(old, new))]
-
-
-def check_etcd_access(status: ClusterStatus, bundle: Bundle, *, force: bool) -> list[str]:
-    """Raise `ClusterError` if etcd's authentication would keep the bundle's nodes from starting.
-
-    With `force`, etcd may be down, so it is not asked and a warning is returned instead.
-    """
-    if bundle.log_format > _LAST_FORMAT_NEEDING_STATUS:
-        return []
-    versions = {*status.etcd_versions.values(), *([bundle.etcd.version] if bundle.etcd else [])}
-    affected = sorted(
-        version
-        for version in versions
-        if any(first <= parse_version(version) < fixed for first, fixed in _ROOT_ONLY_STATUS)
-    )
-    if not affected:
-        return []
-    problem = (
-        f"the nodes of this bundle cannot start on etcd {', '.join(affected)} while its "
-        "authentication is on. Move the cluster to the latest etcd of its series and build this "
-        "bundle again, or run `kessai etcdctl -t TOPOLOGY auth disable`"
-    )
-    if force:
-        return [f"Warning: {problem}"]
-    if etcd_auth.is_enabled(status.topology):
-        raise ClusterError(problem)
-    return []
 
 
 def host_order(status: ClusterStatus) -> list[str]:

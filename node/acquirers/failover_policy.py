@@ -6,8 +6,7 @@ Times are milliseconds.
 - A link that has lost three connections in a row also counts as lost, from the first of those
   failures until a connection has lasted 5 s.
 - While a link is down, the leader sends LinkQuery. Each peer then sends an echo on each of its
-  links once a second, and reports those that answered within a second. A peer of an earlier release
-  reports nothing, and is not chosen.
+  links once a second, and reports those that answered within a second.
 - A peer gains a link only by an echo that it sent after the leader's link went down. Nothing moves,
   therefore, when the acquirer is down for everyone.
 - The peer's link must also have worked since before the leader's went down, or for as long as the

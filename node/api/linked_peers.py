@@ -50,7 +50,7 @@ class LinkedPeers:
                 each.cancel()
 
     async def _check(self, endpoint: str, acquirer: str) -> str:
-        """Return `endpoint` if that peer has a link. One of an earlier release counts as not."""
+        """Return `endpoint` if that peer has a link."""
         key = (endpoint, self._tls and self._tls.version)
         if key not in self._channels:
             self._channels[key] = dial(endpoint, self._tls)

@@ -158,8 +158,7 @@ class StorageReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     `slow_sync_ms` is the least recent time if all were over the limit, and otherwise 0.
     `peak_sync_ms` is the greatest, or None if unknown. A halted node reports only `is_halted`.
-    Only releases up to 0.5.0 read `has_site_failed` and `accepted_sync_ms`. The defaults tell 0.5.0
-    that any time is accepted, so that it fails no site for its usual speed during an upgrade.
+    `has_site_failed` and `accepted_sync_ms` are unused, and keep the later fields in position.
     """
 
     slow_sync_ms: Count = 0
@@ -174,9 +173,9 @@ class StorageReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     """A node's recent delays and its diagnosis of itself, for `node.health` (H3).
 
-    It is sent only to a peer whose Welcome accepts it, and never reaches the replica. `echo_ms` is
-    the `sent_ms` of the last report in the other direction, or 0, and `held_ms` the time since that
-    arrived. The three delays are recent peaks, or None if unknown.
+    It never reaches the replica. `echo_ms` is the `sent_ms` of the last report in the other
+    direction, or 0, and `held_ms` the time since that arrived. The three delays are recent peaks,
+    or None if unknown.
     """
 
     sequence: Count

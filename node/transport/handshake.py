@@ -56,8 +56,8 @@ class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The handshake reply that accepts a connection and identifies the receiver.
 
-    Earlier releases omit `accepts_health`, and close a connection that carries a `HealthReport`.
-    The same holds for `accepts_links` and a `LinkMessage`.
+    Only 0.9.0 and earlier read `accepts_health` and `accepts_links`. Unless they are true, such a
+    peer sends no `HealthReport` and no `LinkMessage`.
     """
 
     node: Name

@@ -1,4 +1,4 @@
-"""A rolling upgrade from an earlier release, while terminals pay with that release's client."""
+"""A rolling upgrade from the latest release, while terminals pay with that release's client."""
 
 import json
 import os
@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from deploy.state import PROJECT
+from tests.compatibility.releases import LATEST_COMMIT
 from tests.deploy import released_terminal
 from tests.deploy.ledger_export import export_current_ledger
 from tests.deploy.released_code import install, install_release
@@ -19,17 +20,6 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.soak
 
-COMMITS = {
-    "0.4.0": "a154f67",
-    "0.5.0": "87e0d9d",
-    "0.6.0": "8581e6d",
-    "0.7.0": "5f7cf49",
-    "0.8.0": "89ee609",
-    "0.9.0": "2a4a3e1",
-}
-*EARLIER, LATEST = COMMITS
-EARLIER_FOR_TWO_SITES = EARLIER[EARLIER.index("0.6.0") :]
-"""Older nodes do not answer an upgraded site that waits to hear from them (X8)."""
 TERMINALS = ("T1", "T2", "T3")
 
 
@@ -80,13 +70,11 @@ def paying_without_loss(checkout, cluster, release):
     checkout.shell("./kessai audit --full; ./kessai down")
 
 
-@pytest.mark.parametrize(
-    "version", [*EARLIER_FOR_TWO_SITES, pytest.param(LATEST, marks=pytest.mark.soak(ci=True))]
-)
-def test_two_sites_lose_nothing_in_a_mixed_failover_a_rollback_and_an_upgrade(checkout, version):
+@pytest.mark.soak(ci=True)
+def test_two_sites_lose_nothing_in_a_mixed_failover_a_rollback_and_an_upgrade(checkout):
     topology = (checkout.root / "deploy/topologies/renewed-3node.toml").read_text()
     (checkout.root / "own.toml").write_text(topology)
-    release = install_release(checkout, COMMITS[version])
+    release = install_release(checkout, LATEST_COMMIT)
     checkout.shell("./kessai up -t own.toml")
     cluster = checkout.cluster()
     with paying_without_loss(checkout, cluster, release) as run:
@@ -112,9 +100,8 @@ def test_two_sites_lose_nothing_in_a_mixed_failover_a_rollback_and_an_upgrade(ch
         await_healthy(cluster)
 
 
-@pytest.mark.parametrize("version", COMMITS)
-def test_nodes_on_postgres_lose_nothing_in_an_upgrade(checkout, tmp_path, version):
-    release = install_release(checkout, COMMITS[version])
+def test_nodes_on_postgres_lose_nothing_in_an_upgrade(checkout, tmp_path):
+    release = install_release(checkout, LATEST_COMMIT)
     with PostgresServer(tmp_path / "postgres") as server:
         (checkout.root / "own.toml").write_text(checkout.one_site(server))
         checkout.shell("./kessai up -t own.toml")

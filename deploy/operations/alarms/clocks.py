@@ -7,7 +7,6 @@ from typing import Final
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.operations.alarms.types import Alarm
 from deploy.operations.ledger_time import clock_skews_ms, describe_skew, most_clocks_differ
-from node.ledger.commands import CORRECTION_FORMAT
 
 SKEW_ALARM_MS: Final = 1000
 """Well below `QUIET_ALARM_MS`, at which skew would make a coordinator look down."""
@@ -17,8 +16,7 @@ def ledger_time_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Yield an alarm if the time that payments get differs from most wall clocks."""
     for node in cluster.serving:
         skew_ms = node.clock_skew_ms + node.ledger_skew_ms
-        reports_time = node.log_format_max >= CORRECTION_FORMAT
-        if reports_time and most_clocks_differ(cluster, skew_ms):
+        if most_clocks_differ(cluster, skew_ms):
             clocks_ms = median_low(clock_skews_ms(cluster))
             yield Alarm(
                 "ledger-time-wrong",

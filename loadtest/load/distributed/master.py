@@ -132,11 +132,11 @@ class Master:
             case messages.FAILED:
                 self._failure = f"worker {worker} failed: {data}"
 
-    def _find_mismatch(self, worker: str, release: str | None) -> str:
+    def _find_mismatch(self, worker: str, release: str) -> str:
         """Say why a worker must not take part, if its release or its system's file differs."""
         if release != messages.RELEASE:
-            name = f"Kessai {release}" if release else "an earlier release of Kessai"
-            return f"runs {name}. Install the master's release, {messages.RELEASE}, on every worker"
+            ours = messages.RELEASE
+            return f"runs Kessai {release}. Install the master's release, {ours}, on every worker"
         system, sha256 = self._plan.system, self._system_hashes.get(worker)
         if system is None:
             return "has --system, but this test is of a Kessai cluster" if sha256 else ""

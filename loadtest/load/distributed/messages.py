@@ -11,7 +11,7 @@ SILENCE_S: Final = 20
 
 # A worker's requests. The master answers each with REPLY.
 CLOCK: Final = "kessai_clock"
-PLAN: Final = "kessai_plan"  # with the worker's release; up to 0.4.0, with nothing
+PLAN: Final = "kessai_plan"  # with the worker's release
 SCRIPT: Final = "kessai_script"
 READY: Final = "kessai_ready"  # answered once every worker is ready
 

@@ -185,8 +185,6 @@ class Worker:
         sent_ms = Clock().now_ms()
         clocks_ms = self._request(messages.CLOCK)
         round_trip_ms = Clock().now_ms() - sent_ms
-        if isinstance(clocks_ms, float):  # up to 0.4.0, whose master does not compare releases
-            raise ValueError("the master runs an earlier release of Kessai; both need the same")
         master_ms, master_unix_ms = clocks_ms
         return round_trip_ms, master_ms - sent_ms - round_trip_ms / 2, master_unix_ms - master_ms
 

@@ -20,6 +20,8 @@ from pathlib import Path
 
 FOLDER = Path(__file__).parent
 FIRST = "2f9998f"
+LATEST = "0.9.0"
+LATEST_COMMIT = "2a4a3e1"
 RELEASES = sorted(path.parent.name for path in FOLDER.glob("*/surface.txt"))
 
 

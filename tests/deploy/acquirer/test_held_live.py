@@ -93,7 +93,7 @@ def test_rejected_refunds_are_held_until_an_operator_resolves_them(checkout, top
     checkout.shell("./kessai audit; ./kessai down -t own.toml")
 
 
-def test_rolling_upgrade_from_e60fadf_loses_no_payment_and_no_queued_message(checkout, topology):
+def test_stop_and_start_from_e60fadf_loses_no_payment_and_no_queued_message(checkout, topology):
     install_release(checkout, "e60fadf")
     start(checkout, topology)
     cluster = checkout.cluster("one-site")
@@ -104,9 +104,9 @@ def test_rolling_upgrade_from_e60fadf_loses_no_payment_and_no_queued_message(che
     await_queue(cluster, queued=REFUNDS, held=0)
     assert {each.log_format_max for each in cluster.statuses().values()} == {6}
 
+    checkout.shell("./kessai stop a1 a2 a3; ./kessai up -t own.toml")
     with paying(cluster) as approvals:
         until(lambda: len(approvals) > TERMINALS, "payments are approved")
-        checkout.shell("./kessai restart --rolling")
         assert {each.log_format for each in cluster.statuses().values()} == {6}
         checkout.shell("./kessai acquirer simulate cards --defer-rate 0 --reject-rate 1")
         await_state(cluster, lambda view: any(a.kind == "acquirer-rejected" for a in alarms(view)))

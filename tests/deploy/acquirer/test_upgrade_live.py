@@ -1,4 +1,4 @@
-"""Rolling upgrades of real clusters with acquirers and retention, on both engines."""
+"""Upgrades of real clusters with acquirers and retention, on both engines."""
 
 import json
 import socketserver
@@ -100,23 +100,23 @@ def await_archiving(cluster, receipts):
         until(is_archived, f"{key} is archived")
 
 
-def test_rolling_upgrade_from_0_3_0_loses_nothing_and_keeps_archiving(checkout, topology):
+def test_stop_and_start_from_0_3_0_loses_nothing_and_keeps_archiving(checkout, topology):
     install_release(checkout, "67d50e9")
     calendar = Calendar(Calendar().date_at(wall_ms()), wall_ms(), day_ms=4000)
     start(checkout, topology + RETENTION.format(calendar))
     cluster = checkout.cluster("one-site")
     checkout.shell("./kessai backup keygen key.txt > recipient.txt")
-    with trading(cluster, calendar) as receipts:
-        with backup_service(checkout):
-            await_archiving(cluster, receipts)
-            assert {each.log_format_max for each in cluster.statuses().values()} == {8}
-            install(checkout, PROJECT)
-            checkout.shell("./kessai restart --rolling")
-            await_archiving(cluster, receipts)
-        with backup_service(checkout):
-            await_archiving(cluster, receipts)
-            assert read_json(checkout, "upgrade finish")["log_format"] == newest_format()
-            await_archiving(cluster, receipts)
+    with trading(cluster, calendar) as before, backup_service(checkout):
+        await_archiving(cluster, before)
+    assert {each.log_format_max for each in cluster.statuses().values()} == {8}
+    checkout.shell("./kessai down -t own.toml")
+    install(checkout, PROJECT)
+    checkout.shell("./kessai up -t own.toml")
+    with trading(cluster, calendar) as after, backup_service(checkout):
+        await_archiving(cluster, after)
+        assert read_json(checkout, "upgrade finish")["log_format"] == newest_format()
+        await_archiving(cluster, after)
+    receipts = before + after
     await_queue(cluster, queued=0, held=0)
     # The service may have been stopped amid a date, which cannot be exported until it is complete.
     checkout.shell("./kessai backup run --once --to backups --recipient $(cat recipient.txt)")
@@ -182,8 +182,9 @@ def test_upgrade_from_e60fadf_keeps_the_zeros_in_field_90(checkout, topology, ho
     assert gets_zeros("BEFORE")
     if has_backups:
         checkout.shell("./kessai backup run --once --to backups -r $(./kessai backup keygen key)")
+    checkout.shell("./kessai down -t own.toml")
     install(checkout, PROJECT)
-    checkout.shell("./kessai restart --rolling")
+    checkout.shell("./kessai up -t own.toml")
     assert "original_time = false" in checkout.shell("./kessai upgrade finish", status=1)
     assert gets_zeros("DURING")
     checkout.shell("echo 'original_time = false' >> own.toml")

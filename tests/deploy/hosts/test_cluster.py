@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from coordinator.keyvalue import Unavailable
 from deploy import topology
 from deploy.clusters import ClusterError, etcd_health
-from deploy.clusters.interface import Ability
 from deploy.hosts import cluster as module
 from deploy.hosts.cluster import SshCluster
 from deploy.operations.cutover_steps import CutoverRunner
@@ -111,17 +110,6 @@ def test_start_after_total_data_loss_is_refused_before_any_process_starts(hosts,
     assert not [call for call in hosts.calls if call.startswith("start")]
 
 
-def test_start_succeeds_on_hosts_whose_package_keeps_no_cluster_id(hosts):
-    """A cluster still starts on hosts with an older agent that cannot record the cluster id."""
-    hosts.failing, messages = ["cluster-id", "record-id"], []
-    hosts.errors = {host.name: "invalid choice: 'cluster-id'" for host in hosts.topology.hosts}
-    hosts._report = messages.append
-    hosts.start()
-    hosts.record_id("c1")
-    assert hosts.recorded_id() == "c1"
-    assert not [each for each in messages if "warning" in each]
-
-
 def test_ssh_connect_detects_duplicate_machines_sudo_errors_and_missing_files(hosts, tmp_path):
     hosts.connect()
     hosts.machines["tokyo-2"] = "tokyo-1"
@@ -183,13 +171,6 @@ def test_drill_is_refused_unless_every_host_allows_drills(hosts):
     hosts.errors["nagoya-1"] = "drills are not allowed"
     with pytest.raises(ClusterError, match="nagoya-1: drills"):
         hosts.require_drills_allowed()
-
-
-def test_host_with_an_older_package_is_reported_as_lacking_the_newer_faults(hosts):
-    hosts.errors = {host.name: "invalid choice: 'unsupported'" for host in hosts.topology.hosts}
-    unsupported = hosts.unsupported_faults()
-    assert set(unsupported) == {Ability.CLOCK, Ability.DELAY, Ability.DISK_FAULTS}
-    assert "upgrade" in unsupported[Ability.CLOCK]
 
 
 @pytest.mark.parametrize("etcd_error", [None, Unavailable("no quorum")])

@@ -12,7 +12,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.hosts import package
 from deploy.hosts.bundle import Bundle, read_bundle
-from deploy.hosts.upgrade import check_etcd_access, check_etcd_step
+from deploy.hosts.upgrade import check_etcd_step
 from deploy.local import etcd
 from deploy.local.etcd_record import EtcdBinary, EtcdRecord
 from deploy.local.processes import ProcessCluster
@@ -185,32 +185,6 @@ def test_upgrade_plan_compares_the_bundle_with_the_running_members(hosts_file):
     with pytest.raises(ClusterError, match="one minor version at a time"):
         check("3.7.1", "3.5.16")
     assert "downgrade procedure" in check("3.5.33", "3.6.14", force=True)
-
-
-@pytest.mark.parametrize(
-    ("log_format", "packaged", "running", "has_auth", "is_refused"),
-    [
-        (3, "3.5.28", "3.5.33", True, True),
-        (3, "3.5.33", "3.5.31", True, True),  # a node asks every member
-        (3, "3.6.11", "3.6.11", True, True),
-        (3, "3.5.32", "3.5.27", True, False),
-        (3, "3.6.12", "3.6.12", True, False),
-        (3, "3.5.30", "3.5.30", False, False),
-        (4, "3.5.30", "3.5.30", True, False),
-    ],
-)
-def test_upgrade_plan_refuses_old_nodes_that_etcd_would_lock_out(
-    hosts_file, monkeypatch, log_format, packaged, running, has_auth, is_refused
-):
-    monkeypatch.setattr("deploy.operations.etcd_auth.is_enabled", lambda _: has_auth)
-    status = ClusterStatus(load(hosts_file), {}, etcd_versions={"e1": running})
-    bundle = Bundle("lab", "1", log_format, etcd=EtcdBinary("etcd", packaged))
-    if is_refused:
-        with pytest.raises(ClusterError, match="auth disable"):
-            check_etcd_access(status, bundle, force=False)
-        assert "auth disable" in check_etcd_access(status, bundle, force=True)[0]
-    else:
-        assert check_etcd_access(status, bundle, force=False) == []
 
 
 @pytest.mark.soak

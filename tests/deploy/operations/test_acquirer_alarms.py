@@ -7,7 +7,6 @@ import msgspec
 import pytest
 
 from deploy.cli import status_json, view
-from deploy.clusters import node_client
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import AcquirerStatus, Member
 from deploy.operations.alarms import alarms, faults
@@ -45,8 +44,7 @@ def cluster(a1=(UP,), a2=(UP,), a3=(UP,), *, log_format=6, topology=TOPOLOGY):
         ({"a2": [replace(UP, state="not-responding")]}, []),
         ({"a1": [replace(UP, queued=1, oldest_queued_ms=299_000)]}, []),
         ({"a1": [replace(UP, queued=1, oldest_queued_ms=301_000)]}, ["acquirer-backlog"]),
-        ({"a3": [replace(UP, rejected_advices=2)]}, ["acquirer-rejected"]),  # an earlier release
-        ({"a1": [replace(UP, rejected_advices=2, holds_rejections=True)]}, []),
+        ({"a1": [replace(UP, rejected_advices=2)]}, []),
         ({"a1": [replace(UP, held=1)]}, ["acquirer-rejected"]),
         ({"a3": [replace(UP, unrecorded_rejections=1)]}, ["acquirer-rejected"]),
         ({"a1": [replace(UP, unmatched_reversals=1)]}, ["acquirer-reversals-unmatched"]),
@@ -133,17 +131,3 @@ def test_metrics_report_each_links_state_counters_and_response_times():
     assert values["payments_total", "cards", "timeout"] == 5
     assert values["oldest_queued_seconds", "cards"] == 1.5
     assert [values["response_seconds_bucket", "cards", le] for le in ("0.3", "0.4")] == [0, 1]
-
-
-@pytest.mark.parametrize(
-    ("reported", "failed"),
-    [
-        ({"detail": "reworded", "is_connecting": True}, False),
-        ({"detail": "connecting", "is_connecting": False}, True),
-        ({"detail": "connecting"}, False),
-        ({"detail": "refused"}, True),
-    ],
-)
-def test_detail_of_a_link_decides_only_for_an_earlier_release(reported, failed):
-    link = control_pb2.AcquirerStatus(state="down", **reported)
-    assert node_client._from_protobuf_value(link).failed is failed

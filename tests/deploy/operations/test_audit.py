@@ -116,15 +116,6 @@ def test_audit_that_crashes_on_a_node_or_has_no_node_has_not_timed_out() -> None
             assert (found.ok, found.timed_out) == (False, False)
 
 
-@pytest.mark.parametrize("upgraded", [True, False])
-def test_a_routine_audit_becomes_a_full_one_while_a_node_runs_an_earlier_release(upgraded):
-    """The incremental audit falls back to a full one if any node is too old to support it."""
-    with serving(FakeReplica("a1"), FakeReplica("a2", has_routine_audit=upgraded)) as endpoints:
-        found = audit(endpoints, full=False)
-    assert found.ok
-    assert [each.incremental for each in found.replicas] == [upgraded, upgraded]
-
-
 @pytest.mark.soak(ci=True)
 @pytest.mark.parametrize(
     ("flags", "scope"),

@@ -13,7 +13,6 @@ from deploy.clusters.interface import Ability
 from deploy.local.processes import ProcessCluster
 from deploy.operations import ledger_time
 from deploy.operations.alarms import alarms
-from deploy.operations.alarms.clocks import ledger_time_alarms
 from kessai_client import Client
 from node.ledger.commands import CORRECTION_FORMAT
 from tests.deploy import small
@@ -32,7 +31,6 @@ def cluster_with(ledger_h, *clocks_h, log_format=CORRECTION_FORMAT):
             clock_skew_ms=clock_h * HOUR_MS,
             ledger_skew_ms=(ledger_h - clock_h) * HOUR_MS,
             log_format=log_format,
-            log_format_max=log_format,
         )
         for name, clock_h in zip(("a1", "a2", "a3"), clocks_h, strict=True)
     }
@@ -55,9 +53,8 @@ def test_alarm_is_raised_if_most_clocks_contradict_the_ledger(hours, expected):
     assert [expected in each.sentence for each in raised] == ([True] if expected else [])
 
 
-def test_earlier_release_raises_no_alarm_and_cannot_be_corrected():
+def test_time_cannot_be_corrected_before_the_upgrade_is_finished():
     cluster = cluster_with(2, 2, 0, 0, log_format=8)
-    assert not list(ledger_time_alarms(cluster))
     assert "upgrade finish" in ledger_time.correction_refusal(cluster)
 
 

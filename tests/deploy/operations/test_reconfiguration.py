@@ -126,11 +126,6 @@ def test_copies_min_is_raised_only_if_enough_nodes_are_in_sync():
         make_plan(status(old, "a2 a3"), topology(), "me")
 
 
-def test_copies_min_is_not_changed_under_a_leader_of_an_earlier_release():
-    with pytest.raises(ClusterError, match="upgrade it first"):
-        make_plan(status(log_format_max=POLICY_FORMAT - 1), topology(copies_min=1), "me")
-
-
 def test_unapplied_copies_min_is_set_on_request_but_never_as_a_side_effect():
     file = topology(copies_min=1)
     running = ClusterStatus(file, status().statuses)

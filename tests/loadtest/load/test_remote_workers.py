@@ -220,13 +220,12 @@ def test_run_has_no_verdict_if_part_of_a_workers_history_is_lost(lan, tmp_path):
     assert re.search(r"history of worker \S+ is incomplete", (tmp_path / "stderr").read_text())
 
 
-@pytest.mark.parametrize(("release", "named"), [(None, "an earlier release"), ("9.9", "9.9")])
-def test_worker_of_another_release_is_refused(lan, tmp_path, release, named):
+def test_worker_of_another_release_is_refused(lan, tmp_path):
     other = tmp_path / "other.py"
-    other.write_text(WORKER_OF_ANOTHER_RELEASE.format(release=release))
+    other.write_text(WORKER_OF_ANOTHER_RELEASE.format(release="9.9"))
     with distributed_load(lan, tmp_path, *LIGHT, "--duration=1", locustfile=other) as (master, _):
         assert master.wait(LIMIT_S) == 2
-    assert re.search(rf"worker \S+ runs .*{named}", (tmp_path / "stderr").read_text())
+    assert re.search(r"worker \S+ runs Kessai 9\.9", (tmp_path / "stderr").read_text())
     assert not has_approvals(tmp_path)
 
 

@@ -3,11 +3,9 @@
 import math
 import random
 
-import msgspec
 import pytest
 
 from node.health.sites import SlowSiteDetector
-from node.replication.messages import HealthReport, StorageReport
 
 SITES = {f"{site}{number}": site for site in "ab" for number in (1, 2, 3)}
 FAST, SLOW, DOWN = (1, 1, 1), (100, 100, 100), (None, None, None)
@@ -206,21 +204,6 @@ def test_usual_time_is_not_taken_from_the_standby_or_from_a_few_writes(fast_s, h
     sites.run(20, (0, 0, 0), (0, 0, 0))
     sites.run(10, FAST, SLOW)
     assert sites.verdicts == {has_failed}
-
-
-def test_verdict_of_an_earlier_release_is_not_adopted():
-    sites = Sites(a=SLOW)
-    earlier = msgspec.convert([100, 100, "a", True, 0, False], StorageReport)
-    for peer in ("a1", "a2", "a3"):
-        sites.nodes["b1"].receive(peer, earlier, sites.now)
-    sites.nodes["b1"].update("b", sites.now)
-    assert (sites.nodes["b1"].diagnosis.site, sites.failed) == ("a", [])
-
-
-def test_report_of_an_earlier_release_has_no_fsync_times():
-    report = HealthReport(1, 1, 0, 0, storage=StorageReport(100, 100))
-    earlier = msgspec.msgpack.encode(msgspec.to_builtins(report)[:-1])
-    assert msgspec.msgpack.decode(earlier, type=HealthReport).storage == StorageReport()
 
 
 @pytest.mark.parametrize(("spell_ms", "has_failed"), [(22, False), (1, True)])

@@ -21,7 +21,7 @@ from coordinator.tls.names import CLUSTER_CA, SHOPS_CA
 from deploy.tls import certificates
 from deploy.topology import find
 from node.replication.log import Entry
-from node.replication.messages import Ack, Append, Handover, HealthReport, LinkQuery, Message
+from node.replication.messages import Ack, Append, HealthReport, Message
 from node.transport.frames import (
     FRAME_BYTES,
     MAGIC,
@@ -29,7 +29,6 @@ from node.transport.frames import (
     PING,
     PREFACE,
     WIRE_FORMAT,
-    FrameReader,
 )
 from node.transport.handshake import (
     ALIVE_S,
@@ -474,30 +473,6 @@ def test_every_replication_message_type_is_delivered_in_both_directions(
         assert second.messages == [(ReplicaId("a1", "disk-a1"), message) for message in expected]
 
     asyncio.run(converse())
-
-
-async def test_health_reports_are_not_sent_to_an_earlier_release() -> None:
-    """A node sends no health reports to a peer on an older release, but still sends other messages.
-
-    An earlier release would close the connection on the unknown message tag.
-    """
-    frames, bodies = FrameReader(10_000), list[Any]()
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Accept the handshake as an earlier release would, and collect the frames received."""
-        writer.write(PREFACE + ANSWER.encode(Welcome("a1", "disk-a1")))
-        while data := await reader.read(1000):
-            bodies.extend(frames.feed(data))
-        writer.close()
-
-    server = await asyncio.start_server(serve, "127.0.0.1", 0)
-    async with server, linked(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", A2) as a2:
-        await a2.wait_until_connected()
-        a2.link.send(HealthReport(1, 1, 0, 0))
-        a2.link.send(LinkQuery(1))
-        a2.link.send(Handover(7))
-        await until_async(lambda: len(bodies) >= 2)
-    assert MESSAGES.decode(bodies[1]) == Handover(7)
 
 
 async def test_send_buffer_is_bounded_if_the_peer_stops_reading() -> None:
