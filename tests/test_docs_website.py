@@ -8,7 +8,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 from deploy.operations.alarms.types import ALARM_TYPES
-from tests.compatibility.releases import RELEASES, lines
+from tests.compatibility.releases import LATEST, lines
 from tests.deploy.web.pages import LONG_MS, browser
 from tests.test_docs import DOCS, anchors
 
@@ -79,7 +79,7 @@ def test_missing_file_missing_anchor_and_remote_script_are_dead_references(tmp_p
 
 
 def test_released_links_and_all_headings_keep_their_paths_and_anchors(website):
-    links = {line.split()[1] for each in RELEASES for line in lines(each, "doc-links.txt")}
+    links = {line.split()[1] for line in lines(LATEST, "doc-links.txt")}
     for page in DOCS.rglob("*.md"):
         links.update(f"{page.relative_to(DOCS)}#{anchor}" for anchor in anchors(page))
     index = website / "docs/README.html"

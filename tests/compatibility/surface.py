@@ -1,275 +1,165 @@
-"""Prints the public interface and its defaults, one sorted line per item.
+"""Prints the names that the manual shows, for a release's `surface.txt`.
 
-    python -m tests.compatibility.surface > tests/compatibility/releases/NAME/surface.txt
+    python -m tests.compatibility.surface [FILE]
 
+Each line is `OWNER: NAME NAME ...`. With a release's FILE, it prints every name that the owners
+in that file have today, shown or not, so deleting a page does not withdraw a promise.
 It runs in its own process because importing Locust monkey-patches the standard library.
-A module's public names are those in its `__all__` and those in the snapshot of any release.
-`--reexports` lists every name that a module has instead, to compare with those snapshots.
 """
 
 import importlib
 import inspect
-import pkgutil
 import re
 import sys
-from enum import Enum
-from functools import cache
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import click
 import msgspec
-from google.protobuf.descriptor_pb2 import FieldDescriptorProto
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
-from tests.compatibility.defaults import default_line, field_defaults
-from tests.compatibility.releases import RELEASES, lines
+type Name = tuple[str, str]
+"""An owner and one of its names, such as ("command kessai load", "--rate")."""
 
-PUBLIC_MODULES = (
-    "kessai",
-    "kessai_wire",
-    "deploy.clusters.interface",
-    "deploy.topology",
-    "loadtest.checkers",
-    "loadtest.client",
-    "loadtest.drills.faults",
-    "loadtest.evidence",
-    "loadtest.load",
-)
-OWN_PACKAGES = ("coordinator", "deploy", "kessai_client", "kessai_wire", "loadtest", "node")
-# These follow the machine, its Python or the newest stored format.
-VARYING_DEFAULTS = (
-    "default option kessai bundle --python ",
-    "default option kessai mutants --jobs ",
-    "default option kessai sim --jobs ",
-    "default python loadtest.evidence.bundle.Manifest format ",
-)
+LIBRARIES = ("kessai", "kessai_client")
+OWN = ("coordinator", "deploy", "kessai", "loadtest", "node")
+IMPORT = re.compile(rf"^from ((?:{'|'.join(OWN)})[\w.]*) import (.+)", re.MULTILINE)
+CODE = re.compile(r"^```.*?^```|`[^`\n]+`", re.MULTILINE | re.DOTALL)
 
 
-def command_lines(command, path="kessai"):
-    yield f"command {path}"
-    arguments = [each for each in command.params if isinstance(each, click.Argument)]
-    for position, argument in enumerate(arguments, 1):
-        yield f"argument {path} {position}"
-        if not argument.required:
-            yield default_line(f"argument {path} {position}", argument.to_info_dict()["default"])
+def parse(text: str) -> set[Name]:
+    rows = (line.split(": ") for line in text.splitlines())
+    return {(owner, name) for owner, names in rows for name in names.split()}
+
+
+def python_names(module: str, name: str) -> Iterator[Name]:
+    """Yield an importable name, its members and their parameters. Nothing if it is gone."""
+    try:
+        value = getattr(__import__(module, fromlist=[name]), name)
+    except AttributeError, ImportError:
+        return
+    yield f"import {module}", name
+    functions = {name: value}
+    bases = value.__mro__ if inspect.isclass(value) else ()
+    for base in (each for each in reversed(bases) if each.__module__.startswith(OWN)):
+        members = {*vars(base), *base.__annotations__}
+        yield from ((f"class {module}.{name}", each) for each in members if each[0] != "_")
+        functions |= {f"{name}.{each}": getattr(value, each, None) for each in members}
+    for path, function in functions.items():
+        if inspect.isfunction(function) and not re.search(r"\._(?!_init__)", path):
+            code = inspect.unwrap(function).__code__  # a signature would evaluate annotations
+            parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+            yield from ((f"def {module}.{path}", each) for each in parameters if each != "self")
+
+
+def command_names(command: click.Command, path: str) -> Iterator[Name]:
+    """Yield the visible options and subcommands, and the choices of each option."""
     for option in command.params:
-        if isinstance(option, click.Option):
-            for name in (*option.opts, *option.secondary_opts):
-                yield f"option {path} {name}" + ("" if option.is_flag else " VALUE")
-            if not option.required:
-                subject = f"option {path} {max(option.opts, key=len)}"
-                yield default_line(subject, option.to_info_dict()["default"])
-            for choice in getattr(option.type, "choices", ()):
-                yield f"choice {path} {max(option.opts, key=len)} {choice}"
+        if isinstance(option, click.Option) and not option.hidden:
+            yield from ((f"command {path}", each) for each in option.opts + option.secondary_opts)
+            choices = getattr(option.type, "choices", ())
+            yield from ((f"choice {path} {option.opts[0]}", str(each)) for each in choices)
     if isinstance(command, click.Group):
         context = click.Context(command)
-        for name in {*command.commands, *command.list_commands(context)}:
-            yield from command_lines(command.get_command(context, name), f"{path} {name}")
+        for name in command.list_commands(context):
+            if not (child := command.get_command(context, name)).hidden:
+                yield f"command {path}", name
+                yield from command_names(child, f"{path} {name}")
 
 
-def launcher_lines():
-    for name in re.findall(r"^    ([a-z]+)\)", Path("kessai").read_text("utf-8"), re.MULTILINE):
-        yield f"command kessai {name}"
-
-
-def message_lines(messages, enums):
-    for enum in enums:
-        for value in enum.values:
-            yield f"enum {enum.full_name}.{value.name} = {value.number}"
-    for message in messages:
-        for field in message.fields:
-            named = field.message_type or field.enum_type
-            scalar = FieldDescriptorProto.Type.Name(field.type).removeprefix("TYPE_").lower()
-            kind = "repeated " * field.is_repeated + (named.name if named else scalar)
-            yield f"field {field.full_name} = {field.number} {kind}"
-        yield from message_lines(message.nested_types, message.enum_types)
-
-
-def protocol_lines(package="kessai_wire"):
-    for name in ("control", "settlement"):
-        file = importlib.import_module(f"{package}.{name}_pb2").DESCRIPTOR
-        yield from message_lines(
-            file.message_types_by_name.values(), file.enum_types_by_name.values()
-        )
-        for service in file.services_by_name.values():
-            for rpc in service.methods:
-                request = "stream " * rpc.client_streaming + rpc.input_type.name
-                reply = "stream " * rpc.server_streaming + rpc.output_type.name
-                yield f"rpc {rpc.full_name}({request}) returns ({reply})"
-
-
-def metric_lines():
-    from kessai_wire.control_pb2 import NodeStatus
-    from node.metrics import Metrics
-
-    status = NodeStatus(role="leader", peers=[{"node": "a2", "site": "a"}])
-    for family in Metrics(lambda: status, lambda: (0, 0.0)).collect():
-        yield f"metric {family.name} {family.type}"
-        for sample in family.samples:
-            yield from (f"label {family.name} {label}" for label in sample.labels)
-
-
-def route_lines():
-    from deploy.topology import find
-    from loadtest.cli.console import application
-
-    for route in application(find("one-site-3node")).routes:
-        for method in set(getattr(route, "methods", None) or {"GET"}) - {"HEAD"}:
-            yield f"route {method} {route.path}"
-
-
-def key_lines(path, kind):
-    """The keys and enumerated values of a file that is read into the struct `kind`."""
-    shape = kind if isinstance(kind, msgspec.inspect.Type) else msgspec.inspect.type_info(kind)
+def key_names(path: str, shape: msgspec.inspect.Type) -> Iterator[Name]:
+    """Yield the keys of each table in a file."""
     match shape:
         case msgspec.inspect.StructType():
-            defaults = field_defaults(shape.cls)
             for field in shape.fields:
-                yield f"key {path}.{field.encode_name}"
-                if field.name in defaults:
-                    yield default_line(f"key {path}.{field.encode_name}", defaults[field.name])
-                yield from key_lines(f"{path}.{field.encode_name}", field.type)
+                yield f"table {path}", field.encode_name
+                yield from key_names(f"{path}.{field.encode_name}", field.type)
         case msgspec.inspect.Metadata(type=inner) | msgspec.inspect.CollectionType(item_type=inner):
-            yield from key_lines(path, inner)
+            yield from key_names(path, inner)
         case msgspec.inspect.UnionType():
             for option in shape.types:
-                yield from key_lines(path, option)
-        case msgspec.inspect.LiteralType(values=values) | msgspec.inspect.EnumType(cls=values):
-            yield from (f"value {path} {value}" for value in values)
+                yield from key_names(path, option)
 
 
-def file_lines():
-    from deploy.operations import service_windows
+def file_and_metric_names() -> Iterator[Name]:
     from deploy.topology import Topology
-    from loadtest.drills.definition.drill import STEPS, Drill, ShortForm
+    from kessai_wire.control_pb2 import NodeStatus
+    from loadtest.drills.definition.drill import STEPS, Drill
     from loadtest.drills.faults import FAULTS
-    from loadtest.load.plan import LoadPlan
+    from node.metrics import Metrics
 
-    yield from key_lines("topology", Topology)
-    yield from key_lines("windows", service_windows.WindowFile)
-    yield from key_lines("load-plan", LoadPlan)
-    yield from key_lines("drill", Drill)
-    yield from key_lines("drill", ShortForm)
-    for name, kind in {**STEPS, **FAULTS}.items():
-        yield f"value drill.steps.do {name}"
-        yield from key_lines(f"drill.steps.{name}", kind)
+    steps = {**STEPS, **FAULTS}
+    yield from (("steps", name) for name in steps)
+    for name, kind in {"topology": Topology, "drill": Drill, **steps}.items():
+        yield from key_names(name, msgspec.inspect.type_info(kind))
+    for family in Metrics(NodeStatus, lambda: (0, 0.0)).collect():
+        yield "metrics", family.name + ("_total" if family.type == "counter" else "")
 
 
-def find_signature(value):
-    """Return the signature of a function or constructor, and None for anything else."""
-    if not (inspect.isroutine(value) or inspect.isclass(value)) or isinstance(value, type(Enum)):
-        return None
-    try:
-        return inspect.signature(value)
-    except TypeError, ValueError:  # a cached property or a built-in constructor
-        return None
+def protocol_names() -> Iterator[Name]:
+    """Yield the RPCs, the fields and enum values as `NAME=NUMBER`, and the reserved numbers."""
+    for name in ("control", "settlement"):
+        stubs = importlib.import_module(f"kessai_wire.{name}_pb2")
+        file = FileDescriptorProto.FromString(stubs.DESCRIPTOR.serialized_pb)
+        for service in file.service:
+            yield from ((f"service {service.name}", rpc.name) for rpc in service.method)
+        for enum in file.enum_type:
+            yield from ((f"enum {name}.{enum.name}", f"{e.name}={e.number}") for e in enum.value)
+        for message in file.message_type:
+            path = f"{name}.{message.name}"
+            yield from ((f"message {path}", f"{e.name}={e.number}") for e in message.field)
+            for span in message.reserved_range:
+                yield from ((f"reserved {path}", str(n)) for n in range(span.start, span.end))
 
 
-def signature_lines(path, value):
-    """Yield a line like `f(a, b=, *, c)`, where `=` marks a default, and one for each default."""
-    found = find_signature(value)
-    if found is None:
-        yield f"python {path}"
-        return
-    plain = [
-        each.replace(annotation=each.empty, default=each.empty if each.default is each.empty else 0)
-        for each in found.parameters.values()
-    ]
-    yield f"python {path}{inspect.Signature(plain)}".replace("=0", "=")
-    fields = field_defaults(value) if inspect.isclass(value) else {}
-    for name, each in found.parameters.items():
-        if each.default is not each.empty:
-            yield default_line(f"python {path} {name}", fields.get(name, each.default))
-
-
-@cache
-def released_paths():
-    """The dotted path of every Python name that a release made public."""
+def other_names() -> set[Name]:
     return {
-        line.removeprefix("python ").partition("(")[0]
-        for release in RELEASES
-        for line in lines(release, "surface.txt")
-        if line.startswith("python ")
+        *command_names(importlib.import_module("kessai").main, "kessai"),
+        *file_and_metric_names(),
     }
 
 
-def public_names(module):
-    released = {name for name in dir(module) if f"{module.__name__}.{name}" in released_paths()}
-    return released | set(getattr(module, "__all__", ()))
+def keep_shown(names: Iterable[Name], text: str) -> set[Name]:
+    """Return the names that a Markdown text has as code."""
+    words = set(re.findall(r"[\w-]+", " ".join(CODE.findall(text))))
+    return {(owner, name) for owner, name in names if name in words}
 
 
-def python_lines(path, owner, names):
-    for name in names:
-        if name.startswith("_"):
-            continue
-        # A field without a default is only an annotation of its class.
-        value = getattr(owner, name) if inspect.ismodule(owner) else getattr(owner, name, None)
-        yield from signature_lines(f"{path}.{name}", value)
-        if inspect.ismodule(owner) and inspect.isclass(value):
-            yield from class_lines(f"{path}.{name}", value)
+def list_shown_names() -> set[Name]:
+    """Return the client libraries' names, and the others that the manual shows.
+
+    A member of a class counts if a page that imports the class has it.
+    """
+    paths = {Path("README.md"), Path("proto/README.md"), *Path("docs").rglob("*.md")}
+    paths.remove(Path("docs/upgrading.md"))
+    pages = [path.read_text("utf-8") for path in paths]
+    shown = keep_shown(other_names(), "\n".join(pages))
+    for page in pages:
+        for module, names in IMPORT.findall(page):
+            for name in names.split(","):
+                shown |= keep_shown(python_names(module, name.split()[0]), page)
+    for library in LIBRARIES:
+        for name in importlib.import_module(library).__all__:
+            shown.update(python_names(library, name))
+    return shown
 
 
-def class_lines(path, kind):
-    """The methods and fields of a class, and the `except` clauses that catch an exception."""
-    for base in kind.__mro__:
-        if base.__module__.startswith(OWN_PACKAGES) and not is_generated(base.__module__):
-            yield from python_lines(path, kind, {*vars(base), *inspect.get_annotations(base)})
-            # A user's subclass inherits these settings, as a system file does `timeout_s`.
-            for name, annotation in inspect.get_annotations(base).items():
-                if "ClassVar[float]" in str(annotation) and hasattr(kind, name):
-                    yield default_line(f"python {path} {name}", getattr(kind, name))
-        if base is not kind and issubclass(base, Exception):
-            yield f"exception {path} is {base.__name__}"
-
-
-def is_generated(module):
-    """Whether a module is a protobuf stub, which `protocol_lines` describes."""
-    return "_pb2" in module
-
-
-def module_lines(modules, names_of):
-    for name in modules:
-        module = importlib.import_module(name)
-        yield from python_lines(name, module, names_of(module))
-        children = pkgutil.iter_modules(getattr(module, "__path__", []), f"{name}.")
-        written = [child.name for child in children if not is_generated(child.name)]
-        yield from module_lines(written, names_of)
-
-
-def exported_lines():
-    """The public names of modules whose other names are internal."""
-    from loadtest.drills import targets
-
-    for module in map(importlib.import_module, ("kessai", "kessai_client")):
-        yield from python_lines(module.__name__, module, getattr(module, "__all__", ()))
-    yield from python_lines(targets.__name__, targets, ["TargetKind"])
-
-
-def reexported_lines():
-    import loadtest.evidence
-    from loadtest.compat.modules import ALIASES, evidence
-
-    yield from module_lines([*PUBLIC_MODULES, *ALIASES], dir)
-    yield from python_lines("loadtest.evidence", loadtest.evidence, evidence.__all__)
-
-
-def main():
+def main(release: str = "") -> None:
     importlib.import_module("locust")  # must come before anything imports ssl
-    surface = {
-        *(
-            reexported_lines()
-            if "--reexports" in sys.argv
-            else module_lines(PUBLIC_MODULES, public_names)
-        ),
-        *exported_lines(),
-        *command_lines(importlib.import_module("kessai").main),
-        *launcher_lines(),
-        *protocol_lines(),
-        *metric_lines(),
-        *route_lines(),
-        *file_lines(),
-    }
-    print("\n".join(sorted(line for line in surface if not line.startswith(VARYING_DEFAULTS))))
+    if release:
+        names = other_names()
+        for owner, name in parse(Path(release).read_text("utf-8")):
+            if owner.startswith("import "):
+                names.update(python_names(owner.removeprefix("import "), name))
+    else:
+        names = list_shown_names()
+    by_owner = defaultdict(list)
+    for owner, name in sorted({*names, *protocol_names()}):
+        by_owner[owner].append(name)
+    for owner, owned in by_owner.items():
+        print(f"{owner}:", *owned)
 
 
 if __name__ == "__main__":
-    main()
+    main(*sys.argv[1:])

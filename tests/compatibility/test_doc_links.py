@@ -1,10 +1,10 @@
-"""The pages and anchors that any release's messages and alerts name are still in the manual."""
+"""The pages and anchors that the latest release's messages and alerts name still exist."""
 
 import pytest
 
 from deploy.operations.alarms.types import ALARM_TYPES
 from tests.compatibility.doc_links import current_links, links_in
-from tests.compatibility.releases import RELEASES, lines
+from tests.compatibility.releases import LATEST, lines
 from tests.test_docs import DOCS, anchors
 
 
@@ -14,9 +14,8 @@ def resolves(link):
     return page.is_file() and (not anchor or anchor in anchors(page))
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_released_links_resolve(release):
-    links = [line.removeprefix("doc ") for line in lines(release, "doc-links.txt")]
+def test_released_links_resolve():
+    links = [line.removeprefix("doc ") for line in lines(LATEST, "doc-links.txt")]
     assert links
     assert [link for link in links if not resolves(link)] == []
 

@@ -8,7 +8,7 @@ import pytest
 from tests.compatibility.input_files import RESULTS, read_input
 from tests.compatibility.releases import FOLDER, unpack
 
-# docs/upgrading/from-0.9.0.md tells users to delete these keys, and names the changed defaults.
+# docs/upgrading.md tells users to delete these keys, and names the changed defaults.
 DELETED_KEYS = re.compile(r"(, |^)(scale|failover|headroom|min_rate) = \w+|min_rate = \d+", re.M)
 INTENDED = re.compile(
     r"/(scale|failover|headroom|min_rate|wait_for_other_site): was \S+, is missing$"

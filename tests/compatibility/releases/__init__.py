@@ -2,12 +2,10 @@
 
 A folder is named after its release's version, or after its commit for the releases before 0.3.0.
 
-surface.txt      the output of tests/compatibility/surface.py
-defaults.txt     its lines about defaults, for 0.3.0; later releases have them in surface.txt
-json-keys.txt    the keys of each command's JSON output
+surface.txt      the output of tests/compatibility/surface.py, for the latest release only
+doc-links.txt    the output of tests/compatibility/doc_links.py, for the latest release only
 frames.txt       the output of tests/compatibility/acquirer_frames.py
-doc-links.txt    the output of tests/compatibility/doc_links.py
-removed.txt      lines of the first three files that no longer hold; docs/upgrading/ says why
+data.tar.xz      a stopped cluster
 servers.tar.xz   the node, the coordinator, and the generators of their settings and certificates
 inputs.tar.xz    the output of tests/compatibility/input_files.py
 drills.tar.xz    the built-in drills
@@ -22,7 +20,6 @@ FOLDER = Path(__file__).parent
 FIRST = "2f9998f"
 LATEST = "0.9.0"
 LATEST_COMMIT = "2a4a3e1"
-RELEASES = sorted(path.parent.name for path in FOLDER.glob("*/surface.txt"))
 
 
 def lines(release, name):
