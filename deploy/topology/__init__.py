@@ -19,7 +19,6 @@ from deploy.topology.loader import (
 )
 from deploy.topology.model import (
     PLAIN,
-    REPLICATION_ABOVE,
     Coordinator,
     EtcdMember,
     Node,
@@ -31,13 +30,11 @@ from deploy.topology.model import (
     readdressed,
     with_certificates,
 )
-from deploy.topology.values import Name
 
 __all__ = [
     "DEFAULT",
     "FOLDER",
     "PLAIN",
-    "REPLICATION_ABOVE",
     "WITH_ACQUIRERS",
     "Acquirer",
     "Coordinator",
@@ -46,7 +43,6 @@ __all__ = [
     "Firewall",
     "Host",
     "HostService",
-    "Name",
     "Node",
     "Operators",
     "Retention",

@@ -1,7 +1,7 @@
 """Reads and writes history files (NDJSON)."""
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import fields, replace
 from operator import attrgetter
 from pathlib import Path
@@ -47,10 +47,6 @@ class Recorder:
     def write(self, line: Line) -> None:
         """Append one line to the request history file. Raises `OSError` if it is cut short."""
         append_line(self._file, self._encode(line))
-
-    def write_all(self, lines: Sequence[Line]) -> None:
-        """Append one or more lines with a single system call. Raises `OSError` like `write`."""
-        append_line(self._file, b"\n".join(map(self._encode, lines)))
 
     def close(self) -> None:
         """Close the file; a later `write` raises `OSError`."""

@@ -22,7 +22,8 @@ from loadtest.drills.definition.drill import Drill, DrillError, Thresholds
 from loadtest.drills.steps.base import describe_step
 from loadtest.drills.steps.load import MeasureCapacity, Rate, RollOver
 from loadtest.evidence.events import CutoverStepDone, EventLog, Injected, now_ms
-from loadtest.evidence.metrics import SLOW_MS, measure
+from loadtest.evidence.metrics import measure
+from loadtest.evidence.payments import SLOW_MS
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress, new_tag
 from loadtest.load.replay.row_index import save_index

@@ -35,8 +35,8 @@ from typing import Final, NamedTuple
 from kessai_client.stages import NodeStages
 from loadtest.client.history import History, MachineSample, Result, ResultRecord, with_results
 from loadtest.evidence.books import AcquirerBooks, responsible_acquirer
-from loadtest.evidence.delay import LOOP_TURNS as LOOP_TURNS
 from loadtest.evidence.delay import MeasuredDelay, measure_delays
+from loadtest.evidence.response_floors import LOOP_TURNS
 from loadtest.evidence.usage import crowded_by
 
 

@@ -29,8 +29,7 @@ from loadtest.client.history import (
     once_per_history,
 )
 from loadtest.evidence.payments import SLOW_MS
-from loadtest.evidence.response_floors import LOOP_TURNS as LOOP_TURNS
-from loadtest.evidence.response_floors import ResponseFloors
+from loadtest.evidence.response_floors import LOOP_TURNS, ResponseFloors
 from loadtest.evidence.usage import Limit
 
 _SILENCE_MS: Final = 250.0

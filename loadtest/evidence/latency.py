@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from loadtest.evidence.events import AnyEvent, Healed, Injected, Operated, Steady
-from loadtest.evidence.metrics import Payment, quantile
+from loadtest.evidence.metrics import quantile
+from loadtest.evidence.payments import Payment
 
 _OPERATION_MS: Final = 2_000.0
 """The duration assigned to an operation that needs no healing, such as a handover."""

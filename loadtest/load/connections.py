@@ -11,7 +11,7 @@ from kessai_client.endpoints import Directory
 from kessai_client.request import Request
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import AsyncChannelPool, run_call_async
-from loadtest.evidence.delay import LOOP_TURNS
+from loadtest.evidence.response_floors import LOOP_TURNS
 from loadtest.load.plan import LoadPlan
 
 _CONNECT_MS: Final = 2_000.0

@@ -6,7 +6,6 @@ from typing import Any
 from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Request
 from loadtest.load.plan import LoadPlan, Progress
-from loadtest.load.request_stats import forget_old_seconds as forget_old_seconds
 from loadtest.load.terminal_pool import HistoryWriter, TerminalPool, count, count_failure
 
 

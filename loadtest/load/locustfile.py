@@ -35,12 +35,14 @@ from kessai_client.transport import ChannelPool, monotonic_ms, run_call
 from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import JST, Request, Type, date_of
 from loadtest.client.services import Service, label
-from loadtest.evidence.metrics import is_payment
+from loadtest.evidence.payments import is_payment
 from loadtest.load.locust_verdict import LocustVerdict
 from loadtest.load.plan import new_tag
 from loadtest.load.preflight import certificate_problem
 from loadtest.load.request_listeners import pass_only_named_arguments
-from loadtest.load.terminals import RequestFailed, count_failure, open_lines, serve
+from loadtest.load.request_stats import RequestFailed
+from loadtest.load.terminal_pool import count_failure
+from loadtest.load.terminals import open_lines, serve
 from loadtest.load.traffic import TrafficGenerator
 
 _DISCOVERY_TIMEOUT_MS: Final = 3_000.0

@@ -25,8 +25,9 @@ from loadtest.client.history_file import Recorder
 from loadtest.load.distributed.master import Master
 from loadtest.load.distributed.worker import Worker
 from loadtest.load.generator import GeneratorFailed
-from loadtest.load.locust_run import LocustRun, forget_old_seconds
+from loadtest.load.locust_run import LocustRun
 from loadtest.load.plan import Failure, LoadPlan, Order, Progress, Stop, load_plan
+from loadtest.load.request_stats import forget_old_seconds
 from loadtest.load.shutdown import OrderlyShutdown
 
 _LINE: Final = 1 << 10

@@ -66,11 +66,6 @@ class RateTable:
     summary: TrafficSummary
 
 
-def read_rate_table(path: Path, peak_rate: float | None = None) -> Profile:
-    """Read a rate table, and return only its load profile."""
-    return load_rate_table(path, peak_rate).profile
-
-
 def load_rate_table(
     path: Path, peak_rate: float | None = None, mapping: TableMapping = NO_MAPPING
 ) -> RateTable:

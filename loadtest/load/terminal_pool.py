@@ -20,7 +20,7 @@ from loadtest.client.history import Line, Result, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request
 from loadtest.client.services import label
-from loadtest.evidence.metrics import is_payment
+from loadtest.evidence.payments import is_payment
 from loadtest.load.generator import GeneratorFailed
 from loadtest.load.plan import Failure, LoadPlan, Order, Progress, Stop
 from loadtest.load.request_stats import RequestFailed

@@ -23,11 +23,9 @@ from loadtest.client.history import Line, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request
 from loadtest.load.plan import Failure, Order
-from loadtest.load.scenario.loader import ScenarioError
+from loadtest.load.scenario.failures import ScenarioError
 from loadtest.load.terminal_loop import TerminalLoop
-from loadtest.load.terminal_messages import Batch as Batch
-from loadtest.load.terminal_messages import Begin as Begin
-from loadtest.load.terminal_messages import Setup as Setup
+from loadtest.load.terminal_messages import Batch, Begin, Setup
 
 _MAX_MESSAGE_BYTES: Final = 1 << 26
 

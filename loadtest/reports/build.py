@@ -34,7 +34,8 @@ from loadtest.evidence.events import (
     sentence,
 )
 from loadtest.evidence.losses import explain, list_commands
-from loadtest.evidence.metrics import Figures, acknowledgements, payments_of, quantile
+from loadtest.evidence.metrics import Figures, acknowledgements, quantile
+from loadtest.evidence.payments import payments_of
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.replay.row_index import break_down_run
 from loadtest.reports.latency_plot import plot_latency

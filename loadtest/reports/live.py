@@ -42,7 +42,7 @@ from loadtest.evidence.events import (
     Stopped,
     sentence,
 )
-from loadtest.evidence.metrics import Payment, is_new_payment
+from loadtest.evidence.payments import Payment, is_new_payment
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.build import TERMINATING_FAULTS, faults, hit
 from loadtest.reports.words import fault_label, filled, word

@@ -31,8 +31,8 @@ from loadtest.evidence.events import (
     Steady,
 )
 from loadtest.evidence.latency import FaultLatency, Latency, around_faults, latency_between
-from loadtest.evidence.metrics import longest_wait, measure, payments_of
-from loadtest.evidence.payments import Payment
+from loadtest.evidence.metrics import longest_wait, measure
+from loadtest.evidence.payments import Payment, payments_of
 from loadtest.evidence.repairs import DowntimeParts, split_downtime
 from loadtest.evidence.saturation import Bottleneck
 from loadtest.evidence.usage import Limit, summarise_usage

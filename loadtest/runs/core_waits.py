@@ -10,7 +10,7 @@ from statistics import fmean
 from typing import Final, NamedTuple
 
 from loadtest.client.history import CoreWait
-from loadtest.evidence.delay import LOOP_TURNS
+from loadtest.evidence.response_floors import LOOP_TURNS
 from loadtest.runs.cpu_quota import Quota
 
 TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")

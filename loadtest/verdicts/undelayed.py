@@ -10,7 +10,8 @@ from msgspec.structs import replace as changed
 
 from loadtest.client.history import History, Result, ResultRecord, with_results
 from loadtest.evidence.delay import Delay, measure_delays, name_source
-from loadtest.evidence.metrics import SLOW_MS, Figures
+from loadtest.evidence.metrics import Figures
+from loadtest.evidence.payments import SLOW_MS
 from loadtest.evidence.usage import Limit
 
 _QUICK_MS: Final = 50.0

@@ -1,19 +1,12 @@
 """Request validation, which is defined in `kessai_wire.validation`, and partial DCC amounts."""
 
-from kessai_wire.validation import DIGITS_MAX as DIGITS_MAX
-from kessai_wire.validation import DIGITS_MIN as DIGITS_MIN
 from kessai_wire.validation import EXPONENT as EXPONENT
-from kessai_wire.validation import MEMO_MAX_CHARACTERS as MEMO_MAX_CHARACTERS
-from kessai_wire.validation import RATE_MAX_CHARACTERS as RATE_MAX_CHARACTERS
-from kessai_wire.validation import SEARCHED_CHARACTERS as SEARCHED_CHARACTERS
-from kessai_wire.validation import STAN_MAX as STAN_MAX
 from kessai_wire.validation import FieldProblem as FieldProblem
 from kessai_wire.validation import check_close as check_close
 from kessai_wire.validation import check_inquiry as check_inquiry
 from kessai_wire.validation import check_interim as check_interim
 from kessai_wire.validation import check_key as check_key
 from kessai_wire.validation import check_settle as check_settle
-from kessai_wire.validation import dcc_problem as dcc_problem
 from kessai_wire.validation import holds_card_number as holds_card_number
 from kessai_wire.validation import passes_luhn as passes_luhn
 from kessai_wire.values import Dcc

@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from deploy.clusters.clock import Clock
 from loadtest.client.request import following
 from loadtest.evidence.events import EventLog, Healed, Injected, LoadFitted, Steady
-from loadtest.evidence.metrics import SLOW_MS
+from loadtest.evidence.payments import SLOW_MS
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import PAUSED
 from loadtest.runs.watch import DrillFailed, WaitTimeout

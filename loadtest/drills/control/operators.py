@@ -25,7 +25,7 @@ from loadtest.drills.faults import Fault
 from loadtest.drills.faults.machine import SlowDisk
 from loadtest.drills.faults.network import Lossy, LossyNode, LossySwitch, Slow
 from loadtest.evidence.events import CutoverStepDone, EventLog, OperatorCommand
-from loadtest.load.replay.script import SETUP_PREFIX
+from loadtest.evidence.replay_rows import SETUP_PREFIX
 from loadtest.runs.watch import ClusterObserver
 from node.ledger.windows import TERMINAL_ACTS, Stop, Window
 

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from loadtest.load.replay.script import SETUP_PREFIX
+from loadtest.evidence.replay_rows import SETUP_PREFIX
 
 DRILL_TAG: Final = "DRILL"
 FILE_TAG: Final = f"{DRILL_TAG}F"

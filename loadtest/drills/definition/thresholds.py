@@ -5,7 +5,7 @@ from typing import Annotated, Final
 import msgspec
 
 from deploy.inputs import schema
-from loadtest.evidence.metrics import MAX_ERROR_PERCENT
+from loadtest.evidence.payments import MAX_ERROR_PERCENT
 from loadtest.verdicts.metrics import LATENCIES, SHARED_LIMITS, Metric
 from loadtest.verdicts.type_limits import (
     TypeLimits,

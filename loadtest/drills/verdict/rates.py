@@ -17,10 +17,10 @@ from loadtest.evidence.events import (
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.outcomes import DECLINED_BY_SYSTEM
 from loadtest.evidence.payments import SLOW_MS
+from loadtest.evidence.replay_rows import SETUP_PREFIX
 from loadtest.evidence.requests import sort_by_wait
 from loadtest.load.peak_period import find_busiest
 from loadtest.load.replay.compiler import Totals, add_to
-from loadtest.load.replay.script import SETUP_PREFIX
 from loadtest.load.schedule import Profile
 from loadtest.verdicts.checks import MeasuredCheck, compare
 from loadtest.verdicts.metrics import Metric

@@ -26,8 +26,9 @@ from loadtest.evidence.events import (
     sentence,
 )
 from loadtest.evidence.latency import latency_between
-from loadtest.evidence.metrics import SLOW_MS, Figures, Payment
+from loadtest.evidence.metrics import Figures
 from loadtest.evidence.overload import OverloadResult
+from loadtest.evidence.payments import SLOW_MS, Payment
 from loadtest.evidence.repairs import DowntimeParts
 from loadtest.evidence.situations import Situation
 from loadtest.evidence.usage import Limit

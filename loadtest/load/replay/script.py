@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from loadtest.client.request import REVERSIBLE, Request, Type
 from loadtest.client.services import Service
-from loadtest.evidence.replay_rows import SETUP_PREFIX as SETUP_PREFIX
+from loadtest.evidence.replay_rows import SETUP_PREFIX
 from loadtest.load.traffic import Action, TrafficGenerator, dcc_offer
 
 SCHEMA: Final = """

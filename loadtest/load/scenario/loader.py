@@ -30,8 +30,7 @@ from loadtest.client.history import Line, Mark
 from loadtest.evidence.notes import SCENARIO_NOTE
 from loadtest.load.plan import LoadPlan, ScenarioFile
 from loadtest.load.scenario.blocking import ScenarioBlocking
-from loadtest.load.scenario.failures import BLOCKED_S, Blocked, Failures
-from loadtest.load.scenario.failures import ScenarioError as ScenarioError
+from loadtest.load.scenario.failures import BLOCKED_S, Blocked, Failures, ScenarioError
 from loadtest.load.scenario.processes import MasterCheck, read_users_modules
 from loadtest.load.scenario.terminal import ScriptedTerminal, TerminalStates, run_with_alarm
 from loadtest.load.traffic import TrafficGenerator

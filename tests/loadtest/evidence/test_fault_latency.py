@@ -5,7 +5,7 @@ import pytest
 from loadtest.client.history import Result
 from loadtest.evidence.events import Healed, Injected, Steady
 from loadtest.evidence.latency import Latency, around_faults
-from loadtest.evidence.metrics import Payment
+from loadtest.evidence.payments import Payment
 from loadtest.reports import page
 from loadtest.reports.compare import compare
 from loadtest.reports.model import DrillReport

@@ -7,7 +7,9 @@ import pytest
 
 from loadtest.client.history import Intent, Mark, Result, ResultRecord, Unsent, gathered
 from loadtest.client.request import Call, Request, Type
-from loadtest.evidence.metrics import Payment, longest_downtime, measure, resumed
+from loadtest.evidence.downtime import longest_downtime
+from loadtest.evidence.metrics import measure, resumed
+from loadtest.evidence.payments import Payment
 
 
 def request(due_ms, ended_ms, result=Result.OK, *, again=False, code="", **fields):

@@ -30,7 +30,7 @@ from loadtest.evidence.metrics import measure
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress, ScenarioFile
 from loadtest.load.terminal_loop import TerminalLoop
-from loadtest.load.terminals import TerminalPool
+from loadtest.load.terminal_pool import TerminalPool
 from tests.loadtest.fake_api import CliHarness, FakeSettlementApi
 from tests.ports import free_port
 from tests.waiting import LIMIT_S, until

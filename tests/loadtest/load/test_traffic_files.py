@@ -22,7 +22,7 @@ from loadtest.client.services import Service, label
 from loadtest.evidence import bundle
 from loadtest.load.mix import MixedTraffic
 from loadtest.load.mix_file import read_mix
-from loadtest.load.rate_table import read_rate_table
+from loadtest.load.rate_table import load_rate_table
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.schedule import ScheduleClock
@@ -172,7 +172,7 @@ def test_replay_file_is_refused_if_excel_rounded_its_terminal_ids(write):
 def test_a_time_of_day_that_excel_made_a_number_is_not_read_as_seconds(write, heading, times):
     rows = "".join(f"{each},1\n" for each in times.split())
     for name, read in (
-        ("rate", read_rate_table),
+        ("rate", load_rate_table),
         ("amount", lambda path: compile_replay(path, None)),
     ):
         with pytest.raises(InputError, match=r"line 2: time: .*name the column 'seconds'"):
@@ -236,13 +236,13 @@ def test_invalid_traffic_mix_is_refused(write, keys, message):
 
 
 def test_rate_table_supports_uneven_steps_and_pauses(write):
-    profile = read_rate_table(write("時刻,TPS\n23:00,10\n23:10,0\n23:30,5\n24:00,0"))
+    profile = load_rate_table(write("時刻,TPS\n23:00,10\n23:10,0\n23:30,5\n24:00,0")).profile
     assert (profile.duration_s, profile.requests) == (3600, pytest.approx(15_000))
     clock = ScheduleClock()
     for at_s, times in profile.tempo:
         clock.change(at_s * 1000, times)
     assert clock.when(601_000) == pytest.approx(1_802_000)
-    assert read_rate_table(write("time,rate\n0,1\n1m,2")).duration_s == 120
+    assert load_rate_table(write("time,rate\n0,1\n1m,2")).profile.duration_s == 120
 
 
 @pytest.mark.parametrize(("peak", "rate", "terminals"), [(40, 4000, 1000), (8000, 40, 100)])

@@ -26,7 +26,8 @@ def verify(tmp_path, monkeypatch):
         run, file = tmp_path / "run", system_file()
         run.mkdir()
         with Recorder(run / "history-load.ndjson") as history:
-            history.write_all(history_lines([Result.OK] * len(IDS)) + [Mark("drained", 999)] * 2)
+            for line in history_lines([Result.OK] * len(IDS)) + [Mark("drained", 999)] * 2:
+                history.write(line)
         workers = Workers(2 - remote, remote, "127.0.0.1", 0)
         plan = LoadPlan("run", NO_NODES, "", 1, 7, 1, TAG, 20270101, workers=workers)
         (run / "load-plan.json").write_bytes(plan.to_json())

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from loadtest.load.rate_table import read_rate_table
+from loadtest.load.rate_table import load_rate_table
 from loadtest.load.schedule import CATALOGUE
 from loadtest.load.table_clock import TableClock
 from loadtest.reports import load_test
@@ -20,7 +20,7 @@ from tests.loadtest.invented_runs import WORKLOAD, judge_load, sales
 def read_table(folder, rows):
     path = folder / "rates.csv"
     path.write_text(f"time,rate\n{rows}")
-    return replace(read_rate_table(path), duration_s=10)
+    return replace(load_rate_table(path).profile, duration_s=10)
 
 
 @pytest.mark.soak(ci=True)

@@ -26,7 +26,7 @@ from loadtest.evidence.events import (
     Steady,
     Stopped,
 )
-from loadtest.evidence.metrics import is_new_payment
+from loadtest.evidence.payments import is_new_payment
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit, Usage
 from loadtest.reports.model import DowntimeEnd
