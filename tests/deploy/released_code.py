@@ -10,8 +10,6 @@ from deploy.packages import lock_file_entries
 from deploy.state import PROJECT
 
 PACKAGES = ("coordinator", "deploy", "loadtest", "node", "proto/kessai_client", "proto/kessai_wire")
-# A node queues connections only with the grpcio of its release, so each release brings its own.
-GRPC_MODULES = ("grpc", "grpc_health", "grpc_reflection", "grpc_status")
 
 
 def install(checkout, source):
@@ -23,10 +21,13 @@ def install(checkout, source):
         target = checkout.root / package.replace("proto/kessai_wire", "kessai_wire")
         shutil.rmtree(target, ignore_errors=True)
         shutil.copytree(source / package, target)
-    for module in GRPC_MODULES:
-        (checkout.root / module).unlink(missing_ok=True)
-        if source != PROJECT:
-            (checkout.root / module).symlink_to(source / "libraries" / module)
+    for path in checkout.root.iterdir():
+        if path.is_symlink() and path.readlink().parent.name == "libraries":
+            path.unlink()
+    if source != PROJECT:
+        for module in (source / "libraries").iterdir():
+            if module.name != "bin" and module.suffix != ".dist-info":
+                (checkout.root / module.name).symlink_to(module)
     checkout.write_launcher(f"PYTHONPATH={shlex.quote(str(checkout.root / 'proto'))}")
 
 
@@ -40,10 +41,13 @@ def install_release(checkout, commit):
     archive = subprocess.check_output(["git", "archive", commit], cwd=PROJECT)
     subprocess.run(["tar", "x"], input=archive, cwd=release, check=True)
     subprocess.run([sys.executable, "proto/build_hook.py"], cwd=release, check=True)
+    # A node queues connections only with the grpcio of its release, so each release brings its own.
+    # It also brings the libraries that Kessai has dropped since.
+    locked_today = dict(lock_file_entries())
     pinned = [
         entry
         for name, entry in lock_file_entries(release)
-        if name.startswith("grpcio") and name != "grpcio-tools"
+        if name not in locked_today or (name.startswith("grpcio") and name != "grpcio-tools")
     ]
     pip_install("\n".join(pinned), release / "libraries", "--only-binary=:all:")
     install(checkout, release)
