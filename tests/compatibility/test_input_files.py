@@ -1,5 +1,6 @@
 """The topologies, drills and sample files of a release are read as that release read them."""
 
+import hashlib
 import json
 import re
 
@@ -14,6 +15,7 @@ INTENDED = re.compile(
     r"/(scale|failover|headroom|min_rate|wait_for_other_site): was \S+, is missing$"
     r"|/load/rate: was (300|150)(\.0)?, is 50\.0$|/refused_percent: was 1\.0, is None$"
 )
+OLD_IMPORT = "from loadtest.client.system "  # that page also tells users to change this line
 
 
 def differences(old, new, path=""):
@@ -35,6 +37,10 @@ def test_input_files_of_a_release_keep_their_results(release, tmp_path):
         result.pop("doubts", None)  # a table with a doubtful column is now refused
     for path in [*tmp_path.glob("catalogue-*.toml"), *tmp_path.glob("*-drill.toml")]:
         path.write_text(DELETED_KEYS.sub("", path.read_text("utf-8")), "utf-8")
+    for path in tmp_path.glob("*-system.py"):
+        if OLD_IMPORT in (text := path.read_text("utf-8")):
+            path.write_text(text.replace(OLD_IMPORT, "from kessai "), "utf-8")
+            released[path.name]["file"]["sha256"] = hashlib.sha256(path.read_bytes()).hexdigest()
     found = differences(released, {name: read_input(tmp_path / name) for name in released})
     changed = [each for each in found if not INTENDED.search(each)]
     assert not changed, "\n".join(changed)

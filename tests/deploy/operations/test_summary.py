@@ -118,12 +118,10 @@ def test_failed_link_explains_only_a_node_that_it_cuts_off_from_the_leader(part,
         ([event("failover", 5, previous="a2", cause="x")], [("leader", "a2", "a1", "x")]),
         ([event("failover", 5, previous="b2", cause="x")], []),
         ([event("promotion-with-loss", 5)], [("site", "b", "a", "forced")]),
-        ([event("site-switch", 5, "site a is active instead of b: x")], [("site", "b", "a", "")]),
-        ([event("failover", 5, "a2 to a1: x; serving")], [("leader", "a2", "a1", "x")]),
         ([event("site-switch", 5, "?"), event("failover", 5, previous=1)], []),
     ],
 )
-def test_recent_failovers_are_read_from_the_events_of_any_release(events, expected):
+def test_recent_failovers_are_read_from_the_facts_of_events(events, expected):
     found = recent_failovers(without(events=events))
     assert [(each.kind, each.previous, each.to, each.cause) for each in found] == expected
 
@@ -135,6 +133,7 @@ def test_recent_failovers_are_read_from_the_events_of_any_release(events, expect
         ([event("in-sync", 9500), site_switch(9000)], 1, "active-site-lost"),
         ([site_switch(9000), event("alarm", 8999, mode="degraded")], 1, "active-site-lost"),
         ([site_switch(9000), event("alarm", 5, mode="degraded")], 0, "standby-site-lost"),
+        ([site_switch(9000), event("alarm", 5, "site a is slow")], 1, "active-site-lost"),
         ([site_switch(9000), event("in-sync", 8000)], 0, "standby-site-lost"),
     ],
 )

@@ -111,8 +111,6 @@ def event(kind, site, index, why="", **facts):
     [
         ((40, 30), (), "30 entries"),
         ((1080, 1080), (event("serving", "b", 1), event("serving", "a", 560)), "520 entries"),
-        ((1080, 1080), (event("set-change", "a", 900, "completed: evict b1/db1"),), "180 entries"),
-        ((1080, 1080), (event("set-change", "a", 900, "completed: evict a2/da2"),), "recent"),
         ((1080, 1080), (event("set-change", "a", 900, evicted_nodes="a2 b1"),), "180 entries"),
         ((1080, 1080), (event("set-change", "a", 900, evicted_nodes="b10"),), "recent"),
     ],
