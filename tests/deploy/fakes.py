@@ -17,11 +17,13 @@ import msgspec
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.event_log import read_events
 from coordinator.records import EventRecord, Keys, LeaderRecord
+from coordinator.runtime.clocks import wall_ms
 from deploy.clusters.cluster_status import EtcdRecords, read, with_etcd
 from deploy.operations import site_switch
 from deploy.topology import PLAIN, Endpoint, Node, Site, Topology
 from kessai_wire import control_pb2 as pb
 from kessai_wire import control_pb2_grpc
+from node.ledger.commands import newest_format
 from tests.etcd_cluster import EtcdCluster
 
 
@@ -38,7 +40,6 @@ class FakeReplica(control_pb2_grpc.ControlServicer):
     rate: float = 0.0
     stop_at: int = 1 << 60
     fork_at: int = 1 << 60
-    has_routine_audit: bool = True
     problem: str = ""
     freezes: bool = False
 
@@ -75,7 +76,7 @@ class FakeReplica(control_pb2_grpc.ControlServicer):
             totals_json="{}",
             records=request.at_index,
             problem=self.problem,
-            incremental=request.incremental and self.has_routine_audit,
+            incremental=request.incremental,
         )
 
     def _stay_frozen(self, context: grpc.ServicerContext) -> None:
@@ -108,7 +109,9 @@ class FakeNode(control_pb2_grpc.ControlServicer):
         return self.says.node
 
     def Status(self, request: pb.StatusRequest, context: grpc.ServicerContext) -> pb.NodeStatus:
-        return self.says
+        reply = pb.NodeStatus(wall_ms=wall_ms(), log_format_max=newest_format())
+        reply.MergeFrom(self.says)
+        return reply
 
     def SwitchSite(
         self, request: pb.SwitchSiteRequest, context: grpc.ServicerContext

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import grpc
 
+from coordinator.runtime.clocks import wall_ms
 from kessai_wire import control_pb2 as pb
 from kessai_wire import control_pb2_grpc
 from node.settings import Settings, load
@@ -30,6 +31,7 @@ class StubControl(control_pb2_grpc.ControlServicer):
             site=self._settings.site,
             role="leader" if leads else "follower",
             epoch=7,
+            wall_ms=wall_ms(),
             serving=leads,
         )
 

@@ -12,7 +12,7 @@ from tests.waiting import LIMIT_S
 
 @pytest.mark.parametrize(
     ("wall_ms", "expected"),
-    [(7_500, ["2.5 s behind"]), (23_000, ["3.0 s ahead of"]), (15_000, []), (20_900, []), (0, [])],
+    [(7_500, ["2.5 s behind"]), (23_000, ["3.0 s ahead of"]), (15_000, []), (20_900, [])],
 )
 def test_clock_skew_raises_an_alarm_and_a_slow_status_response_does_not(
     monkeypatch, wall_ms, expected

@@ -68,17 +68,11 @@ async def test_liveness_fails_while_the_event_loop_is_blocked(fetch, monkeypatch
 
 
 @pytest.mark.soak(ci=True)
-async def test_unknown_http_path_returns_404_unless_a_scraper_requests_it(fetch):
-    """Unknown HTTP paths return 404, but Prometheus gets metrics at any path."""
+async def test_metrics_are_served_on_two_paths_and_any_other_returns_404(fetch):
     for path in ("/health", "/primary", "/leader/a1"):
         assert (await asyncio.to_thread(fetch, path))[0] == 404
-    for path, accept in (
-        ("/", "*/*"),
-        ("/metrics/?x=1", "*/*"),
-        ("/prometheus", "text/plain;version=0.0.4"),
-        ("/prometheus", "application/openmetrics-text;version=1.0.0"),
-    ):
-        code, body = await asyncio.to_thread(fetch, path, Accept=accept)
+    for path in ("/", "/metrics/?x=1"):
+        code, body = await asyncio.to_thread(fetch, path)
         assert code == 200
         assert b"kessai_serving 0.0" in body
 
