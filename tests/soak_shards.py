@@ -53,7 +53,7 @@ _IN_ORDER: Final = (
             "deploy/operations/test_outlook_simulated",
             "deploy/reconciliation/(?!test_reconcile_live)",
             "loadtest/(availability|checkers|verification/model|reports)/",
-            "loadtest/load/test_(plain_rows|traffic_files)",
+            "loadtest/load/test_traffic_files",
             "loadtest/verification/mutants/test_acquirers",
             "loadtest/verification/simulator/",
         ),

@@ -4,7 +4,7 @@ import itertools
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC
@@ -14,25 +14,22 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from deploy.inputs import values
 from deploy.inputs.tables import vocabulary
-from deploy.inputs.tables.chunks import Chunk, find_unparsed, once_per_value, parse_column
 from deploy.inputs.tables.csv_table import Column, CsvTable, Row
 from deploy.inputs.tables.draft_words import FAILURE
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
 from deploy.inputs.tables.records import ABOVE_HEADER, FormattedCell
-from deploy.inputs.tables.seconds import add_microseconds, split_seconds
 from deploy.inputs.tables.summary import IGNORED_BY_RULE
 from deploy.inputs.values import InputError, UnknownValueError, quote
 from deploy.reconciliation.model import (
     APPROVED,
     CREDIT_TYPES,
-    MESSAGE_TYPES,
     PAYMENT_TYPES,
     Category,
     FileRow,
     Finding,
     LeftOut,
 )
-from deploy.reconciliation.references import Reference, parse_exact_rrn, parse_reference
+from deploy.reconciliation.references import Reference, parse_reference
 from deploy.reconciliation.times import parse_time
 from deploy.reconciliation.totals import StatedTotal, find_described_label, read_total
 from kessai_wire.values import JST
@@ -154,8 +151,6 @@ class DailyFile:
         self._left_out_rows: Counter[str] = Counter()
         """The rows that rules leave out, by response code. "" is for those that move no money."""
         self._left_out_yen: Counter[str] = Counter()
-        self._parse_cached_yen = once_per_value(_parse_yen)
-        self._parse_cached_time = once_per_value(self._parse_time_cells)
 
     def __iter__(self) -> Iterator[tuple[FileRow, str]]:
         """Yield each message with its payment's RRN. Raise for a row that cannot be read."""
@@ -177,10 +172,7 @@ class DailyFile:
         self._left_out_yen.clear()
         self.table.on_filtered = lambda row: store(self._leave_out(row))
         self.table.on_note = self._check_note
-        for row in itertools.chain(self.table.read(self._convert_chunk), self.table.titles()):
-            if isinstance(row, list):
-                yield from row
-                continue
+        for row in itertools.chain(self.table.rows_and_totals(), self.table.titles()):
             if row.skipped:
                 if _may_be_message(row):
                     self.table.warn(row.line, _SKIPPED_MESSAGE, may_hide_rows=True)
@@ -266,56 +258,6 @@ class DailyFile:
         spans = (*(own.span or _NO_SPAN), *(payment.span or _NO_SPAN))
         return (*message, amount < 0, payment.text, *spans)
 
-    def _convert_chunk(self, chunk: Chunk) -> list[Message | None]:
-        """Parse plain rows as `_convert` does. None stands for a row that is left to it."""
-        count = len(chunk.lines)
-        kinds = list(map(_find_type, chunk["type"]))
-        amounts = list(map(self._parse_cached_yen, chunk["amount"]))
-        signs = self._match_signs(kinds, amounts)
-        rrns = parse_column(parse_exact_rrn, chunk["rrn"])
-        payments = rrns.copy()
-        originals = parse_column(parse_exact_rrn, chunk["original_rrn"])
-        for index in itertools.compress(range(count), chunk["original_rrn"]):
-            if kinds[index] not in PAYMENT_TYPES:
-                payments[index] = originals[index]
-        name, parse_code = self._code_source
-        codes = parse_column(parse_code, chunk[name])
-        days: list[int | None] = [0] * count
-        if "business_date" in self.table.found:
-            days = parse_column(parse_business_date, chunk["business_date"])
-        time_cells = chunk[self._date_column], chunk["processed_time"], chunk["processed_at"]
-        times = parse_column(self._peek_time, list(zip(*time_cells, strict=True)))
-        columns = [
-            chunk.lines,
-            rrns,
-            kinds,
-            [abs(each or 0) for each in amounts],
-            codes,
-            [each.removeprefix("'") for each in chunk["merchant"]],
-            [each.removeprefix("'") for each in chunk["terminal"]],
-            days,
-            *zip(*[each or _NO_TIME for each in times], strict=True),
-            [False] * count,  # is_conditional
-            signs,
-            payments,
-            *([end] * count for end in 2 * _NO_SPAN),
-        ]
-        messages: list[Message | None] = list(zip(*columns, strict=True))
-        for index in find_unparsed(signs, rrns, payments, codes, days, times):
-            messages[index] = None
-        return messages
-
-    def _match_signs(
-        self, kinds: Sequence[str | None], amounts: Sequence[int | None]
-    ) -> list[bool | None]:
-        """Return whether each amount is negative; None unless that is its type's known sign."""
-        known: dict[str | None, bool] = dict.fromkeys(MESSAGE_TYPES - CREDIT_TYPES, False)
-        known.update((kind, is_negative) for kind, (is_negative, _) in self._first_signs.items())
-        return [
-            is_negative if amount is not None and (amount < 0) == is_negative else None
-            for is_negative, amount in zip(map(known.get, kinds), amounts, strict=True)
-        ]
-
     def _require_same_sign(self, row: Row, kind: str, *, is_negative: bool) -> None:
         was_negative, line = self._first_signs.setdefault(kind, (is_negative, row.line))
         if was_negative != is_negative:
@@ -335,21 +277,6 @@ class DailyFile:
         time = self._parse_time_cells(row[self._date_column], row["processed_time"], text)
         if text and not time:
             self.table.warn(row.line, "processed_at is not a date and time, and is ignored")
-        return time
-
-    def _peek_time(self, cells: tuple[str, str, str]) -> tuple[int | None, int] | None:
-        """Apply `_parse_time_cells` once for each minute. Return None for an unreadable time."""
-        day, clock, text = cells
-        if day and clock:
-            clock, microseconds = split_seconds(clock)
-            time = self._parse_cached_time(day, clock, "")
-        elif text:
-            text, microseconds = split_seconds(text)
-            time = self._parse_cached_time("", "", text)
-        else:
-            return _NO_TIME
-        if time and microseconds:
-            return round(1000 * add_microseconds(time[0] / 1000, microseconds)), time[1]
         return time
 
     def _parse_time_cells(self, day: str, clock: str, text: str) -> tuple[int, int] | None:

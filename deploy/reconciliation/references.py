@@ -17,7 +17,6 @@ Query = Callable[..., Iterator[Any]]
 _HAS_AMOUNT: Final = "iif(code IN ('', '00'), amount = ?, terminal = ?)"
 _RRN_DIGITS: Final = 12
 _HEXADECIMAL: Final = re.compile(r"[0-9A-F]{1,12}")
-_UNCHANGED: Final = re.compile(r"(?=0|.*[A-F])[0-9A-F]{12}")
 _READS_AS_NUMBER: Final = re.compile(r"\d+(E\d+)?", re.ASCII)
 _INTEGER: Final = re.compile(r"(\d{1,308}|\d{1,3}(?:,\d{3}){1,100})(?:\.0+)?", re.ASCII)
 _SCIENTIFIC: Final = re.compile(r"\d(?:[.,]\d{1,20})?E\+\d{1,3}", re.ASCII)
@@ -51,14 +50,6 @@ def parse_reference(cell: str) -> Reference:
     if _HEXADECIMAL.fullmatch(text):
         return Reference(text.zfill(_RRN_DIGITS))
     raise InputError(f"expected 12 hexadecimal digits, such as 00000004A001, not {quote(cell)}")
-
-
-def parse_exact_rrn(cell: str) -> str | None:
-    """Return the RRN in a cell, or None for a spreadsheet's number. Raises `InputError`."""
-    if _UNCHANGED.fullmatch(cell):  # much faster than the general case
-        return cell
-    text, span = parse_reference(cell)
-    return None if span else text
 
 
 def read_as_number(rrn: str) -> float | None:

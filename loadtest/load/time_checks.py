@@ -22,19 +22,10 @@ class BareNumbers:
         self._sample: set[float] = set()
         self._least = self._most = 0.0
 
-    @property
-    def is_empty(self) -> bool:
-        """Whether no number has been recorded."""
-        return self._first is None
-
     def add(self, row: Row, number: float) -> None:
         """Record a unitless number from a traffic file's time column, to check it is in seconds."""
         if self._first is None:
             self._first, self._least = row, number
-        self.add_later(number)
-
-    def add_later(self, number: float) -> None:
-        """Record a number, once `add` has had the first one."""
         self._least, self._most = min(self._least, number), max(self._most, number)
         if len(self._sample) < _SAMPLE:
             self._sample.add(number)

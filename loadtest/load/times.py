@@ -3,7 +3,6 @@
 import itertools
 import math
 import re
-from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from functools import cached_property
@@ -11,11 +10,9 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from deploy.inputs import values
-from deploy.inputs.tables.chunks import Chunk, once_per_value
 from deploy.inputs.tables.csv_table import Column, CsvTable, Row
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.mapping import format_rule
-from deploy.inputs.tables.seconds import add_microseconds, split_seconds
 from deploy.inputs.tables.vocabulary import DATE_HEADINGS
 from deploy.inputs.values import InputError, quote
 from kessai_wire.values import JST
@@ -156,7 +153,7 @@ class TimeReader:
                 self._late_row = self._late_row or row
             if found.is_bare:
                 self._bare.add(row, found.at_s)
-            self._note(row.line, found.at_s, found)
+            self._note(row.line, found)
         return self._last[1].at_s
 
     def peek(self, row: Row) -> float | None:
@@ -186,16 +183,13 @@ class TimeReader:
         """Format a time in seconds as the kind of time that the file uses."""
         return format_time(self.kind, at_s)
 
-    def _note(self, line: int, at_s: float, form: ParsedTime) -> None:
-        """Note a row's time, which may differ from that of `form` in its seconds."""
-        if form.resolution_s < self.resolution_s:
-            self.resolution_s = form.resolution_s
-        if at_s < self._first_s:
-            self._first_s = at_s
-        if at_s > self._last_s:
-            self._last_s = at_s
-        if form.is_undated:
-            self._midnight.add(line, at_s, form.day)
+    def _note(self, line: int, found: ParsedTime) -> None:
+        """Add a row's time to the checks of the whole column."""
+        self.resolution_s = min(self.resolution_s, found.resolution_s)
+        self._first_s = min(self._first_s, found.at_s)
+        self._last_s = max(self._last_s, found.at_s)
+        if found.is_undated:
+            self._midnight.add(line, found.at_s, found.day)
 
     def _has_dates(self) -> bool:
         """Whether to take the rows' dates from the date column.
@@ -333,46 +327,6 @@ class TimeReader:
         """Infer the day and month order from the first unambiguous date, like `12/18/2026`."""
         texts = (row[column] for row in self._table.scan() for column in ("time", "date"))
         return next(filter(None, map(values.date_order, texts)), None)
-
-
-PlainTime = tuple[float, ParsedTime]
-"""A time in seconds, and a parsed time of the same form and minute."""
-
-
-class ChunkTimeReader(TimeReader):
-    """Also reads the times of plain rows, once `read` has seen which kind the file has."""
-
-    def __init__(self, table: CsvTable) -> None:
-        super().__init__(table)
-        self._parse_cached = once_per_value(self._parse)
-
-    def peek_chunk(self, chunk: Chunk) -> list[PlainTime | None]:
-        """Parse times without side effects. None stands for a row that `read` must see."""
-        if self._kind is None:
-            return [None] * len(chunk.lines)
-        cells = list(zip(chunk["date"], chunk["time"], strict=True))
-        distinct = {each: self._peek_cells(*each) for each in set(cells)}
-        return [distinct[each] for each in cells]
-
-    def note_run(self, lines: Iterable[int], times: Iterable[PlainTime]) -> None:
-        """Note consecutive results of `peek_chunk`, as if `read` had returned them."""
-        self._last = previous = None
-        for line, time in zip(lines, times, strict=True):
-            if time is not previous:
-                at_s, form = previous = time
-                self._note(line, at_s, form)
-                if form.is_bare:
-                    self._bare.add_later(at_s)
-
-    def _peek_cells(self, date_cell: str, time_cell: str) -> PlainTime | None:
-        """Parse a row's time, unless it is invalid or a message may have to name the row."""
-        minute, microseconds = split_seconds(time_cell or date_cell)
-        form = self._parse_cached(date_cell if time_cell else "", minute)
-        if form is None or form.kind != self._kind:
-            return None
-        if (form.is_late and not self._late_row) or (form.is_bare and self._bare.is_empty):
-            return None
-        return add_microseconds(form.at_s, microseconds) if microseconds else form.at_s, form
 
 
 def format_time(kind: TimeKind, at_s: float) -> str:

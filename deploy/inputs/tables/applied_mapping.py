@@ -5,10 +5,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
-from itertools import repeat
 from typing import Final
 
-from deploy.inputs.tables.chunks import Columns, find_rows
 from deploy.inputs.tables.declared_columns import DeclaredColumns
 from deploy.inputs.tables.header import (
     ZONE_NAME,
@@ -203,21 +201,6 @@ class AppliedMapping:
             cells[AMOUNT.name] = type(text)(_convert_to_yen(text, self._factor))
         return cells
 
-    def translate_columns(self, values: Columns) -> dict[str, Sequence[str]]:
-        """Return the columns that are read or have a default, after `subtract` and `translate`."""
-        cells = {name: values[at] for name, at in self._found.items()}
-        for at in self.subtracted.values():
-            pairs = zip(cells.get(AMOUNT.name, repeat("")), values[at], strict=False)
-            cells[AMOUNT.name] = [
-                self._subtract(each, debit) if debit else each for each, debit in pairs
-            ]
-        translated = {*self._mapping.values, *self._mapping.units, *self._dated, *self._numbers}
-        for name in translated & cells.keys():
-            texts = {each: self.translate({name: each})[name] for each in set(cells[name])}
-            cells[name] = [texts[each] for each in cells[name]]
-        defaults = {name: [text] * len(values[0]) for name, text in self.translate({}).items()}
-        return {**defaults, **cells}
-
     def is_translated(self, cell: str, at: int) -> bool:
         """Whether a `value` rule says what the cell at a position means."""
         rules = self._mapping.values.items()
@@ -248,17 +231,6 @@ class AppliedMapping:
             for rule in self._filters
             if rule.position < len(cells) and rule.leaves_out(cells[rule.position])
         )
-
-    def find_filtered_rows(self, values: Columns) -> Iterator[int]:
-        """Yield the indexes of the rows that a filter would leave out."""
-        for rule in self._filters:
-            yield from find_rows(values[rule.position], rule.leaves_out)
-
-    def note_kept(self, values: Columns) -> None:
-        """Note the filters' values in data rows that are not passed to `reason_to_filter`."""
-        for rule in self._filters:
-            for cell in set(values[rule.position]):
-                rule.unmatched.pop(normalise(cell), None)
 
     def note_line(self, line: int) -> None:
         """Note that a row starts at `line`, so that an `ignore.line` rule for it is valid."""

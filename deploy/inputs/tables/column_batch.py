@@ -3,11 +3,11 @@
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
-from deploy.inputs.tables.chunks import Chunk
 from deploy.inputs.tables.vocabulary import find_type
 from deploy.inputs.values import InputError, clean, parse_signed_amount
 
@@ -40,8 +40,17 @@ class RowKind(NamedTuple):
         return self.is_approved and self.type in ("REFUND", "VOID", "REVERSAL")
 
 
-class ColumnBatch(Chunk):
-    """A chunk whose rows are classified once for all checks."""
+@dataclass(frozen=True)
+class ColumnBatch:
+    """Data rows in the order of the file. `values` and `cells` are those of `Row`, by column."""
+
+    lines: Sequence[int]
+    values: Sequence[Sequence[str]]
+    cells: Mapping[str, Sequence[str]]
+
+    def __getitem__(self, column: str) -> Sequence[str]:
+        """A column's texts; empty ones if the file lacks the column."""
+        return self.cells.get(column) or [""] * len(self.lines)
 
     @cached_property
     def kinds(self) -> list[RowKind]:
@@ -64,26 +73,22 @@ class Batcher:
                 self.flush()
             self._pending.append((line, values, cells))
 
-    def add_chunk(self, chunk: Chunk) -> None:
-        """Check the next data rows."""
-        self.flush()
-        absent = [("",) * len(chunk.lines)] * (self._width - len(chunk.values))
-        batch = ColumnBatch(chunk.lines, [*chunk.values, *absent], chunk.cells)
-        for check in self._checks:
-            check(batch)
-
     def discard(self, line: int) -> None:
         """Forget the latest row, because it was not data after all."""
         if self._pending and self._pending[-1][0] == line:
             self._pending.pop()
 
     def flush(self) -> None:
-        """Check the rows that were added one by one."""
+        """Check the rows that were added since the last batch."""
         if self._pending:
             lines, values, cells = zip(*self._pending, strict=True)
             self._pending = []
             named = {name: [e.get(name, "") for e in cells] for name in set().union(*cells)}
-            self.add_chunk(Chunk(lines, list(zip_longest(*values, fillvalue="")), named))
+            columns = list(zip_longest(*values, fillvalue=""))
+            absent = [("",) * len(lines)] * (self._width - len(columns))
+            batch = ColumnBatch(lines, [*columns, *absent], named)
+            for check in self._checks:
+                check(batch)
 
 
 @lru_cache(maxsize=16_384)

@@ -6,13 +6,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from itertools import islice
-from operator import itemgetter
 from pathlib import Path
 from typing import Final, NoReturn
 
 from deploy.inputs.tables import totals
 from deploy.inputs.tables.applied_mapping import AppliedMapping, adapt_columns
-from deploy.inputs.tables.chunks import Chunk
 from deploy.inputs.tables.column_batch import Batcher, ColumnBatch, read_number
 from deploy.inputs.tables.declared_columns import Breach
 from deploy.inputs.tables.header import (
@@ -24,13 +22,11 @@ from deploy.inputs.tables.header import (
 )
 from deploy.inputs.tables.header import Column as Column
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
-from deploy.inputs.tables.plain_rows import ChunkParser, PlainRows
 from deploy.inputs.tables.records import (
     ABOVE_HEADER,
     DITTO_MARKS,
     LOST_CHARACTER,
     BrokenCell,
-    CsvSource,
     MergedCell,
     Record,
 )
@@ -132,11 +128,6 @@ class CsvTable:
 
     def rows_and_totals(self) -> Iterator[Row]:
         """Iterate, and also yield each total row and trailer in its place, with `skipped` set."""
-        parts: Iterator[Row | list[object]] = self.read(None)
-        return (each for each in parts if isinstance(each, Row))
-
-    def read[T](self, parse: ChunkParser[T] | None) -> Iterator[Row | list[T]]:
-        """Like `rows_and_totals`, but yield the results of `parse` for each run of plain rows."""
         self._rows = 0
         self._skipped.clear()
         self._warnings.clear()
@@ -157,11 +148,7 @@ class CsvTable:
             self.warn(line, note)
         splits = SplitNumbers(self.headings, self._positions(), self._scan_values, self.warn)
         with _reading(self.path):
-            for item in self._classify(self._is_final_sum, parse, self._accept):
-                if isinstance(item, list):
-                    yield item
-                    continue
-                record, labels, reason, doubt = item
+            for record, labels, reason, doubt in self._classify(self._is_final_sum):
                 if reason:
                     self._skipped[reason].add(record.line)
                     if reason in (TOTAL, TRAILER):
@@ -187,32 +174,19 @@ class CsvTable:
             self._batcher.flush()
             self._require_rules(unruled.filled)
 
-    def _accept(self, chunk: Chunk) -> None:
-        """Count plain rows as read."""
-        self._rows += len(chunk.lines)
-        self._batcher.add_chunk(chunk)
-
     def scan(self) -> Iterator[Row]:
         """Yield the data rows without validating them or disturbing an iteration in progress."""
-        return self._scan(None, lambda row: row)
+        with _reading(self.path):
+            for record, labels, reason, _ in self._classify(self._is_final_sum):
+                if not (reason or self._rules.reason_to_filter(record)):
+                    yield self._row(record, labels)
 
     def scan_column(self, column: str) -> Iterator[str]:
         """Yield one cell of each row that `scan` yields."""
-        return self._scan(itemgetter(column), itemgetter(column))
+        return (row[column] for row in self.scan())
 
     def _scan_values(self) -> Iterator[Sequence[str]]:
-        return self._scan(lambda e: zip(*e.values, strict=True), lambda row: row.values)
-
-    def _scan[T](self, parse: ChunkParser[T] | None, convert: Callable[[Row], T]) -> Iterator[T]:
-        """Yield a result for each data row: from `parse` if it is plain, or else from `convert`."""
-        with _reading(self.path):
-            for item in self._classify(self._is_final_sum, parse):
-                if isinstance(item, list):
-                    yield from item
-                    continue
-                record, labels, reason, _ = item
-                if not (reason or self._rules.reason_to_filter(record)):
-                    yield convert(self._row(record, labels))
+        return (row.values for row in self.scan())
 
     def titles(self) -> Iterator[Row]:
         """Yield the lines above the header that no rule ignores. They have `values` only."""
@@ -385,35 +359,13 @@ class CsvTable:
     def _positions(self) -> list[tuple[Column, int]]:
         return [(each, self.found[each.name]) for each in self._columns]
 
-    def _classify[T](
-        self,
-        is_final_sum: Callable[[Record], bool],
-        parse: ChunkParser[T] | None,
-        accept: Callable[[Chunk], None] = lambda chunk: None,
-    ) -> Iterator[tuple[Record, list[int], str, str] | list[T]]:
-        """Yield each record below the header with its labels, any reason to skip, and any doubt.
-
-        With `parse`, yield the plain rows of a CSV file as `PlainRows.read` does.
-        """
+    def _classify(
+        self, is_final_sum: Callable[[Record], bool]
+    ) -> Iterator[tuple[Record, list[int], str, str]]:
+        """Yield each record below the header with its labels, any reason to skip, and any doubt."""
         positions, ignored = self._positions(), self.mapping.ignored_lines
         kinds = RowKinds(self._header, positions, ignored, self._units_line, is_final_sum)
-        header_line = self._header.record.line
-        items: Iterator[Record | list[T]] = islice(self._source.records(header_line), 1, None)
-        if parse and isinstance(self._source, CsvSource):
-            plain = PlainRows(
-                source=self._source,
-                header_line=header_line,
-                width=len(self.headings),
-                positions=positions,
-                unnamed=range(self._most, len(self.headings)),
-                kinds=kinds,
-                rules=self._rules,
-            )
-            items = plain.read(parse, accept)
-        for record in items:
-            if isinstance(record, list):
-                yield record
-                continue
+        for record in islice(self._source.records(self._header.record.line), 1, None):
             self._rules.note_line(record.line)
             doubt = "" if self.separator else self._stated.resolve(record.cells, positions)
             if labels := totals.find_labels(record.cells):
@@ -439,18 +391,11 @@ class CsvTable:
         """The last row's line, and the sum of the rows before it if there are several."""
         at = next(at for column, at in self._positions() if column.numeric)
         line = rows = total = latest = 0
-
-        def list_amounts(chunk: Chunk) -> list[tuple[int, str]]:
-            return list(zip(chunk.lines, chunk.values[at], strict=True))
-
-        for item in self._classify(lambda record: False, list_amounts):
-            if not isinstance(item, list):
-                record, _, reason, _ = item
-                item = [] if reason else [(record.line, "".join(record.cells[at : at + 1]))]
-            for number, amount in item:
-                line, rows, total, latest = number, rows + 1, total + latest, 0
+        for record, _, reason, _ in self._classify(lambda record: False):
+            if not reason:
+                line, rows, total, latest = record.line, rows + 1, total + latest, 0
                 with suppress(InputError):
-                    latest = parse_signed_amount(amount)
+                    latest = parse_signed_amount("".join(record.cells[at : at + 1]))
         return line, total if rows > 2 else None
 
     def _row(self, record: Record, labels: Sequence[int], skipped: str = "") -> Row:

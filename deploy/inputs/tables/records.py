@@ -1,8 +1,8 @@
 """Splits a CSV file into records. `workbook` does the same for a worksheet."""
 
 import csv
-import io
 import itertools
+from _csv import Reader
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -25,8 +25,6 @@ _ROW_IN_CELL: Final = (
 DITTO_MARKS: Final = frozenset({"〃", "々", "同上"})
 LOST_CHARACTER: Final = "\ufffd"
 
-_FIRST_BLOCK_CHARS: Final = 16
-_MAX_BLOCK_CHARS: Final = 32_768
 _TRIMMED: Final = "\ufeff\x1a"
 """Concatenated exports keep their BOMs, and DOS programs end a file with Ctrl-Z."""
 _SEPARATORS: Final = {",": "commas", "\t": "tabs", ";": "semicolons", "|": "bars"}
@@ -46,16 +44,6 @@ class Record(NamedTuple):
     origin: str = ""
     skipped: str = ""
     may_hide_rows: bool = False
-
-
-class Batch(NamedTuple):
-    """Consecutive rows of a CSV file, before `clean_cells`.
-
-    `lines` has the line at which each row starts, and then the line after the last row.
-    """
-
-    lines: list[int]
-    rows: list[list[str]]
 
 
 class MergedCell(str):
@@ -121,42 +109,18 @@ class CsvSource:
 
     def records(self, start: int) -> Iterator[Record]:
         """The records from line `start` on."""
-        for batch in self.batches(start):
-            for index in range(len(batch.rows)):
-                yield self.record_at(batch, index)
-
-    def batches(self, start: int) -> Iterator[Batch]:
-        """Yield the rows from line `start` on. The rows before an error are yielded first."""
         with self._path.open(encoding=self._encoding) as file:
-            source = _Lines(file)
-            lines = itertools.islice(source, start - 1, None)
-            reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
-            starts, rows = batch = Batch([start], [])
-            block_end = 0
+            reader = self._reader(itertools.islice(_read_lines(file), start - 1, None))
+            line = start
             try:
                 for cells in reader:
-                    rows.append(cells)
-                    starts.append(start + reader.line_num)
-                    if source.loaded != block_end:
-                        yield batch
-                        starts, rows = batch = Batch(starts[-1:], [])
-                        block_end = source.loaded
+                    following = start + reader.line_num
+                    yield self._record(line, cells, spans_lines=following > line + 1)
+                    line = following
             except csv.Error as problem:
-                yield batch
-                raise InputError(
-                    f"line {starts[-1]}: {problem}; check the row's quotes"
-                ) from problem
-            except InputError:
-                yield batch
-                raise
-            yield batch
+                raise InputError(f"line {line}: {problem}; check the row's quotes") from problem
 
-    def record_at(self, batch: Batch, index: int) -> Record:
-        """Return one row of a batch. Raises `InputError`."""
-        line, following = batch.lines[index : index + 2]
-        return self._record(line, batch.rows[index], spans_lines=following > line + 1)
-
-    def _reader(self, lines: Iterable[str]) -> Iterator[list[str]]:
+    def _reader(self, lines: Iterable[str]) -> Reader:
         return csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
 
     def _record(self, line: int, cells: list[str], *, spans_lines: bool = False) -> Record:
@@ -166,7 +130,10 @@ class CsvSource:
         warning = ""
         if spans_lines and any(self._holds_row(each, len(cells)) for each in cells):
             warning = _ROW_IN_CELL
-        return Record(line, clean_cells(cells), warning, may_hide_rows=bool(warning))
+        cells = list(map(str.strip, cells))
+        if '="' in "".join(cells):
+            cells = list(map(_unwrap, cells))
+        return Record(line, cells, warning, may_hide_rows=bool(warning))
 
     def _holds_row(self, cell: str, width: int) -> bool:
         """Whether a multi-line CSV cell looks like it swallowed the next row (unclosed quote)."""
@@ -183,46 +150,19 @@ def csv_sources(path: Path) -> list[Source]:
     with path.open("rb") as data:
         encoding = detect_encoding(data)
     with path.open(encoding=encoding) as file:
-        head = list(itertools.islice(_Lines(file), HEADER_WITHIN_LINES))
+        head = list(itertools.islice(_read_lines(file), HEADER_WITHIN_LINES))
     return [CsvSource(path, encoding, each, head) for each in _SEPARATORS]
 
 
-class _Lines:
-    """A file's lines without byte order marks. Iteration raises `InputError` at an overlong one.
-
-    They are read in blocks, and `loaded` counts those that have been read. The first blocks are
-    small, because readers learn a file's forms from its first rows.
-    """
-
-    def __init__(self, file: TextIO) -> None:
-        self._file = file
-        self.loaded = 0
-
-    def __iter__(self) -> Iterator[str]:
-        return itertools.chain.from_iterable(self._read_blocks())
-
-    def _read_blocks(self) -> Iterator[list[str]]:
-        """Yield the lines of each block. Only its last line can be longer than the block."""
-        size = _FIRST_BLOCK_CHARS
-        while text := self._file.read(size) + self._file.readline(MAX_LINE_CHARS + 1):
-            size = min(2 * size, _MAX_BLOCK_CHARS)
-            lines = io.StringIO(text).readlines()
-            self.loaded += len(lines)
-            is_overlong = len(lines[-1]) > MAX_LINE_CHARS
-            if not text.endswith("\n") or any(each in text for each in (*_TRIMMED, " \n")):
-                lines = [each.strip(_TRIMMED).rstrip(" \n") + "\n" for each in lines]
-            if is_overlong:
-                yield lines[:-1]
-                raise InputError(
-                    f"line {self.loaded}: is longer than {MAX_LINE_CHARS:,} characters"
-                )
-            yield lines
-
-
-def clean_cells(cells: Iterable[str]) -> list[str]:
-    """Remove the white space and any wrapper around each cell of a row or a column."""
-    stripped = list(map(str.strip, cells))
-    return list(map(_unwrap, stripped)) if "=" in "".join(stripped) else stripped
+def _read_lines(file: TextIO) -> Iterator[str]:
+    """Yield a file's lines without byte order marks. Raises `InputError` at an overlong one."""
+    for number in itertools.count(1):
+        line = file.readline(MAX_LINE_CHARS + 1)
+        if not line:
+            return
+        if len(line) > MAX_LINE_CHARS:
+            raise InputError(f"line {number}: is longer than {MAX_LINE_CHARS:,} characters")
+        yield line.strip(_TRIMMED).rstrip(" \n") + "\n"
 
 
 def _unwrap(cell: str) -> str:

@@ -1,11 +1,10 @@
 """Decides which of the records below a header are not data, and why."""
 
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from deploy.inputs.tables import totals
-from deploy.inputs.tables.chunks import Columns, find_rows, locate_texts
 from deploy.inputs.tables.header import Column, Header, fold
 from deploy.inputs.tables.mapping import normalise
 from deploy.inputs.tables.records import REPEATED_HEADER, BrokenCell, MergedCell, Record
@@ -47,7 +46,7 @@ class RowKinds:
         is_final_sum: Callable[[Record], bool],
     ) -> None:
         self._positions, self._is_final_sum = positions, is_final_sum
-        self.known_lines = {
+        self._known_lines = {
             units_line: "units",
             **dict.fromkeys(ignored_lines, IGNORED_BY_RULE),
         }
@@ -72,7 +71,7 @@ class RowKinds:
         filled = [each for each in cells if each and type(each) is not MergedCell]
         if not filled:
             return "empty"
-        if reason := self.known_lines.get(record.line) or record.skipped:
+        if reason := self._known_lines.get(record.line) or record.skipped:
             return reason
         if self._repeats_header(cells):
             return REPEATED_HEADER
@@ -82,30 +81,9 @@ class RowKinds:
             return TOTAL
         if reason := self._classify_unlabelled(record):
             return reason
-        self.note_data(cells[:1])
+        self._is_constant = self._is_constant and self._previous in (None, cells[0])
+        self._previous = cells[0]
         return ""
-
-    def find_doubtful_rows(self, values: Columns) -> Iterator[int]:
-        """Yield the indexes of the rows that may be skipped even without a label or known line."""
-        keys = self._keys or [at for _, at in self._positions[:1]] or [0]
-        for at in keys:
-            headings = (text for row in self._header_rows for place, text in row if place == at)
-            doubtful = {"", self._headings[at], *headings}
-            yield from locate_texts(values[at], doubtful.intersection(values[at]))
-        if len(set(keys)) == 1:  # a comment fills only one cell
-            yield from find_rows(values[keys[0]], _COMMENT.match)
-        if self._type_at is not None:
-            yield from find_rows(
-                values[self._type_at], lambda text: not self._first_type or self._is_trailer(text)
-            )
-
-    def note_data(self, first_cells: Sequence[str]) -> None:
-        """Note the first cells of consecutive data rows."""
-        last = first_cells[-1]
-        if self._is_constant:
-            is_uniform = len(set(first_cells)) == 1
-            self._is_constant = is_uniform and self._previous in (None, last)
-        self._previous = last
 
     def _is_trailer(self, record_type: str) -> bool:
         code = normalise(record_type)

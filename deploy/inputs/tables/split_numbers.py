@@ -4,7 +4,6 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from deploy.inputs.tables.chunks import Columns, find_rows
 from deploy.inputs.tables.header import Column
 from deploy.inputs.tables.records import Record
 from deploy.inputs.values import InputError, quote, to_ascii
@@ -104,17 +103,6 @@ class SplitNumbers:
             has_numbers = has_numbers or not groups.isdisjoint(references)
             self._shapes[at] = _Shape(least, is_usual, least in whole, has_numbers)
         return self._shapes[at]
-
-
-def find_split_rows(values: Columns, at: int) -> list[int]:
-    """Return the indexes of the rows in which the number at a position looks split."""
-    if at + 1 == len(values):
-        return []
-    following = to_ascii("\n".join(set(values[at + 1])))
-    if not re.search(f"\n{_LATER_GROUP.pattern}\n", f"\n{following}\n"):
-        return []
-    rows = find_rows(values[at + 1], lambda text: _LATER_GROUP.fullmatch(to_ascii(text)))
-    return [index for index in rows if _FIRST_GROUP.fullmatch(to_ascii(values[at][index]))]
 
 
 def _looks_split(cells: Sequence[str], at: int) -> bool:

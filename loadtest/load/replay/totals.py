@@ -16,9 +16,9 @@ class _Sum:
     def __init__(self) -> None:
         self.rows = self.written = self.net = self.filtered_written = self.filtered_net = 0
 
-    def add(self, written: int, net: int, is_filtered: bool, rows: int) -> None:
-        """Add the amount of `rows` transactions to the sums, both gross and net of refunds."""
-        self.rows += rows
+    def add(self, written: int, net: int, is_filtered: bool) -> None:
+        """Add a transaction's amount to the sums, both gross and net of refunds."""
+        self.rows += 1
         if is_filtered:
             self.filtered_written += written
             self.filtered_net += net
@@ -47,13 +47,10 @@ class SubtotalFinder:
         self._data_columns: set[int] = set()
         """The columns in which a label was part of a transaction, such as a name."""
 
-    def add(
-        self, at_s: float, written: int, net: int, *, is_filtered: bool = False, rows: int = 1
-    ) -> None:
+    def add(self, at_s: float, written: int, net: int, *, is_filtered: bool = False) -> None:
         """Add a transaction's amount to the running sums that identify subtotal rows.
 
-        A total may or may not include the rows that a filter leaves out. Several `rows` can be
-        added as their sum, if another transaction follows them.
+        A total may or may not include the rows that a filter leaves out.
         """
         # The table skips the totals that have no time by itself.
         if (count := self._table.count_skipped(TOTAL)) != self._totals_above:
@@ -61,7 +58,7 @@ class SubtotalFinder:
         if not is_filtered:
             self._equals_all = self._all.rows > 1 and self._all.equals(written)
         for each in (self._all, self._group, *self._since.values()):
-            each.add(written, net, is_filtered, rows)
+            each.add(written, net, is_filtered)
         self._last_s = at_s
 
     def check_last(self, line: int) -> None:
