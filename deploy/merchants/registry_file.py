@@ -28,7 +28,11 @@ CONTRACTS: Final = Column(
 )
 COLUMNS: Final = (
     replace(
-        MERCHANT, required=True, aliases=(*MERCHANT.aliases, "加盟店コード"), fallbacks=("加盟店",)
+        MERCHANT,
+        required=True,
+        aliases=(*MERCHANT.aliases, "加盟店コード"),
+        fallbacks=("加盟店",),
+        needs_text=True,
     ),
     Column("name", ("merchant_name", "加盟店名"), free_text=True),
     replace(
@@ -37,6 +41,7 @@ COLUMNS: Final = (
         aliases=(TERMINAL.name, *TERMINAL.aliases, "tid", "端末識別番号"),
         fallbacks=("端末",),
         is_list=True,
+        needs_text=True,
     ),
     CONTRACTS,
     Column("email", ("emails", "mail", "メール", "メールアドレス")),

@@ -17,7 +17,7 @@ from deploy.inputs.tables import vocabulary
 from deploy.inputs.tables.csv_table import Column, CsvTable, Row
 from deploy.inputs.tables.draft_words import FAILURE
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping
-from deploy.inputs.tables.records import ABOVE_HEADER, FormattedCell
+from deploy.inputs.tables.records import ABOVE_HEADER, DateCell
 from deploy.inputs.tables.summary import IGNORED_BY_RULE
 from deploy.inputs.values import InputError, UnknownValueError, quote
 from deploy.reconciliation.model import (
@@ -291,7 +291,7 @@ class DailyFile:
     def _parse_time(self, text: str, cell: str) -> tuple[int, int] | None:
         """Parse a time that ends in `cell`. A workbook stores seconds that its format hides."""
         time = parse_time(text, zone=self._zone)
-        if time and time[1] == _MINUTE_MS and isinstance(cell, FormattedCell) and cell.conversion:
+        if time and time[1] == _MINUTE_MS and isinstance(cell, DateCell):
             return time[0], _SECOND_MS
         return time
 

@@ -1,6 +1,7 @@
 """Applies the rules of a `TableMapping` to the header and rows of one table."""
 
 import re
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -19,7 +20,7 @@ from deploy.inputs.tables.header import (
     unit_in_heading,
 )
 from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise, normalise_item
-from deploy.inputs.tables.records import BrokenCell, Record
+from deploy.inputs.tables.records import BrokenCell, NumberCell, Record
 from deploy.inputs.tables.summary import FILTERED_BY
 from deploy.inputs.tables.vocabulary import AMOUNT, YEN_PER_UNIT
 from deploy.inputs.values import (
@@ -68,7 +69,6 @@ def adapt_columns(columns: Sequence[Column], mapping: TableMapping) -> list[Colu
         ("value", mapping.values),
         ("unit", mapping.units),
         ("minus", mapping.minus),
-        ("ignore.format", mapping.ignored_formats),
     ):
         for name in names:
             if name not in known:
@@ -129,6 +129,7 @@ class AppliedMapping:
             for kind, rules in (("keep", mapping.keep), ("skip", mapping.skip))
             for heading, values in rules.items()
         ]
+        self._padded = self._find_padded_numbers()
         self.ignored = {
             at for each in mapping.ignored_columns for at in self._locate("ignore.column", each)
         }
@@ -218,6 +219,33 @@ class AppliedMapping:
                 reason = reason or rule.reason
         return reason
 
+    def check_numbers(self, record: Record) -> None:
+        """Raise `InputError` if a rule would miss a workbook's number only for its leading zeros."""
+        for at, padded in self._padded.items():
+            cell = record.cells[at] if at < len(record.cells) else ""
+            if isinstance(cell, NumberCell) and cell in padded:
+                raise InputError(
+                    f"line {record.line}{record.origin}: {quote(self._headings[at])} stores the "
+                    f"number {cell}, but a rule names {quote(padded[cell])}; "
+                    f"if they are the same, write {cell} in the rule"
+                )
+
+    def _find_padded_numbers(self) -> dict[int, dict[str, str]]:
+        """Find the texts such as `007` that filters and `value` rules name without naming `7`.
+
+        They are keyed by their column's position, and then by the plain number.
+        """
+        named: defaultdict[int, set[str]] = defaultdict(set)
+        for rule in self._filters:
+            named[rule.position].update(rule.values)
+        for name in self._mapping.values.keys() & self._found.keys():
+            named[self._found[name]].update(self._mapping.values[name])
+        padded = {}
+        for at, texts in named.items():
+            numbers = {text.lstrip("0") or "0": text for text in sorted(texts) if text.isdigit()}
+            padded[at] = {number: text for number, text in numbers.items() if number not in texts}
+        return padded
+
     def skips_first_cell(self, cells: Sequence[str]) -> bool:
         """Whether a `skip` rule names a row's label, which no stray separator can have shifted."""
         at = next((at for at, cell in enumerate(cells) if cell), 0)
@@ -260,12 +288,7 @@ class AppliedMapping:
         """Raise `InputError` if a rule's column is absent, or a named one has an unknown unit."""
         mapping = self._mapping
         translated = (name for name, each in mapping.values.items() if each.keys() != {""})
-        for name in (
-            *translated,
-            *mapping.units,
-            *mapping.compared,
-            *sorted(mapping.ignored_formats),
-        ):
+        for name in (*translated, *mapping.units, *mapping.compared):
             if name not in self._found:
                 raise InputError(
                     f"--map has a rule for {name}, but no such column is read; name it with "

@@ -2,7 +2,7 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from itertools import islice
@@ -27,7 +27,9 @@ from deploy.inputs.tables.records import (
     DITTO_MARKS,
     LOST_CHARACTER,
     BrokenCell,
+    DateCell,
     MergedCell,
+    NumberCell,
     Record,
 )
 from deploy.inputs.tables.row import Row as Row
@@ -49,11 +51,10 @@ from deploy.inputs.tables.unruled_parts import FilledColumns, UnruledPartsError,
 from deploy.inputs.values import InputError, parse_signed_amount, quote
 
 _TIME_OF_DAY: Final = re.compile(r"\D*(\d\d?[:：時]|\d{5,6}$|1970\D)")
-_SPECIAL_CELLS: Final = frozenset({BrokenCell, MergedCell})
 
 
 class CsvTable:
-    """A CSV file or worksheet that can be iterated any number of times, in bounded memory.
+    """A CSV file or worksheet that can be iterated any number of times.
 
     `found` maps the names of the columns that the file has to their positions, and `units` to the
     unit that the file or a rule gives them. `unread` has the sheets that are not read. The
@@ -102,7 +103,7 @@ class CsvTable:
             self._stated = StatedUnits(self._columns, headings, self.units, mapping)
             self._stated.read_headings()
             self._notes = self._read_titles(finder.key_positions(self._header))
-            self._stated.read_first_row(self._find_first_cells())
+            self._stated.settle()
             self._stated.read_zones(self.scan_column)
         self._batcher = Batcher(len(self.headings), ())
         self._least = max((self.found[e.name] + 1 for e in self._columns if e.required), default=0)
@@ -148,7 +149,7 @@ class CsvTable:
             self.warn(line, note)
         splits = SplitNumbers(self.headings, self._positions(), self._scan_values, self.warn)
         with _reading(self.path):
-            for record, labels, reason, doubt in self._classify(self._is_final_sum):
+            for record, labels, reason in self._classify(self._is_final_sum):
                 if reason:
                     self._skipped[reason].add(record.line)
                     if reason in (TOTAL, TRAILER):
@@ -165,8 +166,6 @@ class CsvTable:
                     self._skipped[reason].add(record.line)
                     self.on_filtered(row)
                     continue
-                if doubt:
-                    raise InputError(f"line {record.line}{record.origin}: {doubt}")
                 self._rows += 1
                 self._batcher.add(row.line, row.values, row.cells)
                 yield row
@@ -177,7 +176,7 @@ class CsvTable:
     def scan(self) -> Iterator[Row]:
         """Yield the data rows without validating them or disturbing an iteration in progress."""
         with _reading(self.path):
-            for record, labels, reason, _ in self._classify(self._is_final_sum):
+            for record, labels, reason in self._classify(self._is_final_sum):
                 if not (reason or self._rules.reason_to_filter(record)):
                     yield self._row(record, labels)
 
@@ -346,28 +345,17 @@ class CsvTable:
             notes += [(record.line, each) for each in self._stated.read_note(title)]
         return notes
 
-    def _find_first_cells(self) -> Mapping[str, str]:
-        """Return the cells of the first row that has a number other than 0, by column."""
-        numbers = [each.name for each in self._columns if each.numeric]
-        for record in self._source.head():
-            if record.line > max(self._header.record.line, self._units_line):
-                cells = {k: record.cells[at] for k, at in self.found.items() if record.cells[at:]}
-                if any(cells.get(name, "") not in ("", "0") for name in numbers):
-                    return cells
-        return {}
-
     def _positions(self) -> list[tuple[Column, int]]:
         return [(each, self.found[each.name]) for each in self._columns]
 
     def _classify(
         self, is_final_sum: Callable[[Record], bool]
-    ) -> Iterator[tuple[Record, list[int], str, str]]:
-        """Yield each record below the header with its labels, any reason to skip, and any doubt."""
+    ) -> Iterator[tuple[Record, list[int], str]]:
+        """Yield each record below the header with its labels, and any reason to skip it."""
         positions, ignored = self._positions(), self.mapping.ignored_lines
         kinds = RowKinds(self._header, positions, ignored, self._units_line, is_final_sum)
         for record in islice(self._source.records(self._header.record.line), 1, None):
             self._rules.note_line(record.line)
-            doubt = "" if self.separator else self._stated.resolve(record.cells, positions)
             if labels := totals.find_labels(record.cells):
                 labels = [
                     at for at in labels if not self._rules.is_translated(record.cells[at], at)
@@ -375,7 +363,7 @@ class CsvTable:
             reason = kinds.find_reason_to_skip(record, labels)
             if self.mapping.totals and self.is_described_total(self._row(record, labels)):
                 reason = reason or TOTAL
-            yield record, labels, reason, doubt
+            yield record, labels, reason
 
     def _is_final_sum(self, record: Record) -> bool:
         """Whether a record is the last, and holds only numbers, with the sum of the rows above."""
@@ -391,7 +379,7 @@ class CsvTable:
         """The last row's line, and the sum of the rows before it if there are several."""
         at = next(at for column, at in self._positions() if column.numeric)
         line = rows = total = latest = 0
-        for record, _, reason, _ in self._classify(lambda record: False):
+        for record, _, reason in self._classify(lambda record: False):
             if not reason:
                 line, rows, total, latest = record.line, rows + 1, total + latest, 0
                 with suppress(InputError):
@@ -426,22 +414,39 @@ class CsvTable:
             raise InputError(f"line {line}: expected {self._most} cells, not {len(cells)}; {hint}")
 
     def _check_worksheet_cells(self, record: Record) -> None:
-        """Raise `InputError` for a worksheet's error value, merged number or stray cell."""
+        """Raise `InputError` for a worksheet's stray cell, or a value that cannot be used."""
         cells = record.cells
         if any(cells[len(self.headings) :]):
             raise InputError(
                 f"line {record.line}{record.origin}: has a value to the right of the table; "
                 "give its column a heading, or delete it"
             )
-        if _SPECIAL_CELLS.isdisjoint(map(type, cells)):
-            return
+        self._rules.check_numbers(record)
         for column, at in self._positions():
             cell = cells[at] if at < len(cells) else ""
-            where = f"line {record.line}{record.origin}: {column.name}"
-            if isinstance(cell, BrokenCell):
-                raise InputError(f"{where}: the cell holds {cell}")
-            if isinstance(cell, MergedCell) and column.numeric:
-                raise InputError(f"{where}: a merged number may count once or twice; unmerge it")
+            if type(cell) is not str and (problem := _find_problem(column, cell)):
+                raise InputError(f"line {record.line}{record.origin}: {column.name}: {problem}")
+
+
+def _find_problem(column: Column, cell: str) -> str:
+    """Explain why a worksheet's cell cannot be used in its column; empty if it can."""
+    match cell:
+        case BrokenCell():
+            return f"the cell holds {cell}"
+        case MergedCell() if column.numeric:
+            return "a merged number may count once or twice; unmerge it"
+        case DateCell() if column.free_text or column.numeric:
+            return (
+                f"Excel has stored this as a date or time ({quote(cell)}); "
+                f"format the column as {'a number' if column.numeric else 'text'}, and check it"
+            )
+        case NumberCell() if column.needs_text:
+            return (
+                f"Excel has stored this id as a number ({quote(cell)}), which keeps no leading "
+                "zeros and only 15 digits; format the column as text and enter the ids again, or "
+                "save the sheet as CSV if it shows them correctly"
+            )
+    return ""
 
 
 def _refuse_breach(breach: Breach) -> NoReturn:

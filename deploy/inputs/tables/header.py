@@ -56,7 +56,8 @@ class Column:
     A `free_text` column may hold a word such as `Total` in a data row. A column that identifies a
     transaction has an `id_pattern`, for the values that can be nothing else. `rule_units` are read
     only after a `unit` rule. A cell of an `is_list` column may hold several items. The `dates`
-    rule applies to a column that `has_dates`.
+    rule applies to a column that `has_dates`. A workbook's number is refused in a column that
+    `needs_text`, because its ids are stored.
     """
 
     name: str
@@ -71,6 +72,7 @@ class Column:
     rule_units: Collection[str] = ()
     is_list: bool = False
     has_dates: bool = False
+    needs_text: bool = False
 
 
 @dataclass(frozen=True, slots=True)

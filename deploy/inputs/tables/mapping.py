@@ -76,7 +76,7 @@ class Declaration(NamedTuple):
 class TableMapping:
     """All rules for one table. Readers do not change it.
 
-    `columns`, `values`, `units` and `ignored_formats` go by the reader's name for a column, and
+    `columns`, `values` and `units` go by the reader's name for a column, and
     `keep`, `skip` and `ignored_columns` by its heading. `values` is keyed by `normalise`d text,
     and its key `""` is a column's default.
     """
@@ -91,8 +91,6 @@ class TableMapping:
     ignored_columns: list[str] = field(default_factory=list)
     ignored_sheets: list[str] = field(default_factory=list)
     ignored_lines: set[int] = field(default_factory=set)
-    ignored_formats: set[str] = field(default_factory=set)
-    """The columns whose stored numbers are read without the text of their number format."""
     minus: dict[str, str] = field(default_factory=dict)
     """The heading of a debit column, by the column from which it is subtracted."""
     date_order: str = ""
@@ -125,7 +123,6 @@ class TableMapping:
             skip={},
             declared={},
             compared=[],
-            ignored_formats=set(),
         )
 
     def list_rules(self) -> list[str]:
@@ -153,7 +150,6 @@ class TableMapping:
             "ignore.column": self.ignored_columns,
             "ignore.sheet": self.ignored_sheets,
             "ignore.line": sorted(self.ignored_lines),
-            "ignore.format": sorted(self.ignored_formats),
             "omits": self.omits,
             **{f"total.{label}": [meanings] for label, meanings in self.totals.items()},
         }
@@ -339,9 +335,7 @@ def _add_ignored(mapping: TableMapping, part: str, value: str) -> None:
         if (line := parse_integer(value)) < 1:
             raise InputError("lines are counted from 1")
         mapping.ignored_lines.add(line)
-    elif part == "format":
-        mapping.ignored_formats.add(_column_name(value))
-    else:
+    elif part != "format":  # stored mappings may have this rule, but no number format is read
         _append_once(mapping.ignored_columns if part == "column" else mapping.ignored_sheets, value)
 
 

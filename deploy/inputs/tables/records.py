@@ -54,22 +54,12 @@ class BrokenCell(str):
     """A cell without a value. Its text is the reason."""
 
 
-class FormattedCell(str):
-    """A cell's text with the zeros and words that its number format adds to the `stored` value.
+class NumberCell(str):
+    """A number in a workbook. If it was typed as an id, it has lost any leading zeros."""
 
-    `literal` has those words. `conversion` is what Excel has made of the typed text, if anything.
-    """
 
-    DATE: Final = "a date or time"
-
-    stored = literal = conversion = ""
-
-    @classmethod
-    def of(cls, shown: str, stored: str, literal: str = "", conversion: str = "") -> FormattedCell:
-        """Build a cell."""
-        cell = cls(shown)
-        cell.stored, cell.literal, cell.conversion = stored, literal, conversion
-        return cell
+class DateCell(str):
+    """A date, a time or both in a workbook, which does not store how exactly it was typed."""
 
 
 class Source(Protocol):

@@ -4,15 +4,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from deploy.inputs.tables.mapping import advise_on_value, format_rule
-from deploy.inputs.tables.records import FormattedCell
+from deploy.inputs.tables.mapping import advise_on_value
 from deploy.inputs.values import (
     AmbiguousDateError,
     DecimalMarkError,
     InputError,
     UnknownValueError,
     UnknownZoneError,
-    quote,
 )
 
 
@@ -42,11 +40,8 @@ class Row:
         try:
             return parser(self[column])
         except ValueError as problem:
-            cell, hint = self[column], ""
-            if isinstance(cell, FormattedCell) and cell.literal:
-                rule = format_rule("ignore.format", column)
-                hint = f"; its number format adds {quote(cell.literal)}, which {rule} leaves out"
-            elif isinstance(problem, UnknownValueError):
+            hint = ""
+            if isinstance(problem, UnknownValueError):
                 hint = f"; {advise_on_value(column, problem.text, self.values)}"
             elif isinstance(problem, AmbiguousDateError):
                 hint = ", or pass --map dates=month-first or --map dates=day-first"

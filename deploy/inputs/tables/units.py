@@ -1,4 +1,4 @@
-"""Accounts for what a heading, title, note or number format says about the values in a column.
+"""Accounts for what a heading, title or note says about the values in a column.
 
 A unit that the column knows is applied. Any other is refused, with the rule that settles it.
 """
@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from deploy.inputs.tables.header import ZONE_NAME, Column, advise_on_unit, fold, unit_in_heading
-from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise
-from deploy.inputs.tables.records import FormattedCell, Record
+from deploy.inputs.tables.mapping import TableMapping, format_rule
+from deploy.inputs.tables.records import Record
 from deploy.inputs.tables.vocabulary import JAPAN_TIME, YEN_PER_UNIT, YEN_WORDS
 from deploy.inputs.values import InputError, clean, quote
 
@@ -54,7 +54,6 @@ _PER_SECOND: Final = re.compile(r"(?<![a-z])[tr]ps(?![a-z])|(/ ?|per )s(ec(ond)?
 _TIME_PARTS: Final = {"time": ("date", "time"), "processed_at": ("processed_at", "processed_time")}
 _OWN_ZONE: Final = re.compile(r"(?i)(z|utc|jst|\+[\d:]+|(:\d\d:|t\d\d:)[\d.]+ ?-[\d:]+)$")
 _WORD_BREAK: Final = re.compile(r"_|-(?!\d)|(?<=[a-z])(?=[A-Z])")
-_YEN_SIGN: Final = re.compile(r"^(?:[¥\\]|jpy|jp¥)")
 
 
 class StatedUnits:
@@ -72,9 +71,6 @@ class StatedUnits:
         self._number = next((each for each in columns if each.numeric), None)
         heading = headings[self._number.name] if self._number else ""
         self._is_settled = bool(_NAMES_A_RATE.search(fold(heading)))
-        self._from_format = False
-        self._accepted: set[str] = set()
-        """The texts in number formats that agree with the numeric column's unit."""
 
     def read_headings(self) -> None:
         """Apply the units that headings name without brackets. Raises `InputError`."""
@@ -127,61 +123,9 @@ class StatedUnits:
                 changes.append(self._apply_unit(record, self._number, unit))
         return [each for each in changes if each]
 
-    def read_first_row(self, cells: Mapping[str, str]) -> None:
-        """Take the unit from the first row's number format, if nothing else has given one.
-
-        No later note or format can change a unit.
-        """
-        column = self._number
-        if column and column.name not in self._mapping.ignored_formats and self._is_open(column):
-            cell = cells.get(column.name)
-            unit = _unit_in(cell.literal) if isinstance(cell, FormattedCell) else ""
-            if unit in column.units and _scale(column, unit) != 1:
-                self._units[column.name], self._from_format = unit, True
+    def settle(self) -> None:
+        """Fix the units once the titles have been read, so that no later note can change one."""
         self._is_settled = True
-
-    def resolve(self, cells: list[str], positions: Sequence[tuple[Column, int]]) -> str:
-        """Replace formatted cells by what they mean. Return why one is uncertain, or ""."""
-        problem = ""
-        for column, at in positions:
-            cell = cells[at] if at < len(cells) else ""
-            if isinstance(cell, FormattedCell):
-                if column.name in self._mapping.ignored_formats:
-                    cells[at] = cell.stored
-                elif doubt := self._find_doubt(column, cell):
-                    problem = problem or f"{column.name}: {doubt}"
-                elif column.numeric:
-                    cells[at] = cell.stored
-            elif self._from_format and column.numeric and cell not in ("", "0"):
-                unit = self._units[column.name]
-                rule = format_rule(f"unit.{column.name}", unit)
-                problem = problem or (
-                    f"{column.name}: {quote(cell)} has no unit, but the first row's format has "
-                    f"{quote(unit)}; give one for all with {rule}"
-                )
-        return problem
-
-    def _find_doubt(self, column: Column, cell: FormattedCell) -> str:
-        """Explain why a formatted cell cannot be used in its column; empty if it can."""
-        if column.free_text and cell.conversion:
-            doubt = (
-                f"Excel has stored this as {cell.conversion} ({quote(str(cell))}), so what was "
-                "typed is lost; format the column as text and enter it again"
-            )
-        elif not column.numeric or (cell.literal in self._accepted and not cell.conversion):
-            return ""
-        elif cell.conversion == FormattedCell.DATE:
-            doubt = f"is formatted as {cell.conversion} ({quote(str(cell))}); change the format"
-        elif self._agrees(column, _unit_in(cell.literal)):
-            self._accepted.add(cell.literal)
-            return ""
-        else:
-            doubt = (
-                f"its number format shows {quote(str(cell))}, which may be in another unit; "
-                f"{advise_on_unit(column, _unit_in(cell.literal))}"
-            )
-        rule = format_rule("ignore.format", column.name)
-        return f"{doubt}, or read the stored value {quote(cell.stored)} with {rule}"
 
     def _agrees(self, column: Column, unit: str) -> bool:
         """Whether a unit means the same as the one in which a numeric column is read."""
@@ -283,11 +227,6 @@ def _find_units_in_heading(text: str, column: Column) -> Iterator[str]:
         endings = ("".join(words[start:]) for start in range(len(words)))
         yield from (each for each in endings if _scale(column, each) != 1)
     yield from _find_units(text, column, is_open=True)
-
-
-def _unit_in(literal: str) -> str:
-    """Normalise the text of a number format, without a yen sign and brackets around a word."""
-    return re.sub(r"^\((.+)\)$", r"\1", _YEN_SIGN.sub("", normalise(literal)))
 
 
 def _is_rate(column: Column) -> bool:

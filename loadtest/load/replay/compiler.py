@@ -56,7 +56,7 @@ WITH seconds AS (
 ) SELECT max(n), min(at_s) FROM seconds WHERE n >= ? * (SELECT max(n) FROM seconds)"""
 _BUSIEST_TIME: Final = """
 SELECT max(n) FROM (SELECT sum(n) AS n FROM times GROUP BY CAST((at_s - ?) / ? AS INT))"""
-_DOUBTS: Final = {
+_SIMILAR_IDS: Final = {
     "original: names no id, but differs from one only in leading zeros or case; it is read as a "
     "payment outside the file": """
         SELECT line FROM input WHERE original != '' AND original NOT IN (SELECT id FROM input)
@@ -69,6 +69,9 @@ _DOUBTS: Final = {
                 FROM (SELECT DISTINCT terminal FROM input)
             ) GROUP BY terminal
         ) GROUP BY lower(ltrim(terminal, '0')) HAVING count(*) > 1 ORDER BY 1""",
+}
+_DOUBTS: Final = {
+    **_SIMILAR_IDS,
     "repeats the id, terminal, time and amount of another row; both are replayed": """
         SELECT max(line) FROM input
         WHERE id IN (SELECT id FROM input WHERE id > '' GROUP BY id HAVING count(*) > 1)
@@ -277,6 +280,12 @@ class _Scheduler:
         """Warn of doubtful rows in a replay file, and return its duration, peak rate and totals."""
         for warning, query in _DOUBTS.items():
             for (line,) in self._execute(query):
+                if file.has_number_ids and warning in _SIMILAR_IDS:
+                    raise InputError(
+                        f"{file.path}: line {line}: an id differs from another only in leading "
+                        "zeros or case, and Excel has stored some ids as numbers, which keep no "
+                        "leading zeros; format the ids as text, and enter them again"
+                    )
                 file.table.warn(line, warning)
         start_s, end_s = self._execute(_SPAN).get
         period_s = max(1.0, file.times.resolution_s)

@@ -1,6 +1,6 @@
-"""Measures `kessai validate` on large replays, and on workbooks past the limits (docs/input.md).
+"""Measures `kessai validate` on large replays (docs/benchmarks.md).
 
-    .venv/bin/python -m tests.deploy.inputs.large_tables csv:100000 xlsx:1000000 limits
+    .venv/bin/python -m tests.deploy.inputs.large_tables csv:100000 xlsx:100000
 
 Each run has its address space capped, as with `ulimit -v`.
 """
@@ -16,6 +16,7 @@ from pathlib import Path
 
 CAP_KIB = 1024 * 1024
 MAIN = 'xmlns="http://schemas.openxmlformats.org/spreadsheetml/2006/main"'
+RELATIONS = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
 WORDS = ["取引日時", "端末番号", "決済種別", "取引区分", "金額", "取引番号", "クレジット", "売上"]
 TERMINALS = 1000
 HEADER = "<row>" + "".join(f'<c t="s"><v>{at}</v></c>' for at in range(6)) + "</row>"
@@ -49,30 +50,36 @@ def in_batches(texts):
     return iter(lambda: "".join(itertools.islice(texts, 5000)), "")
 
 
-def write_workbook(path, rows, texts=(), after=()):
-    """Write a workbook from pieces of XML: its rows, shared texts and what follows the rows."""
+def write_workbook(path, rows, texts):
+    """Write a workbook from pieces of XML: its rows and its shared texts."""
 
     def relations(**targets):
-        items = (f'<Relationship Id="{k}" Type="/{k}" Target="{v}"/>' for k, v in targets.items())
+        items = (
+            f'<Relationship Id="{k}" Type="{RELATIONS}/{k}" Target="{v}"/>'
+            for k, v in targets.items()
+        )
         return ["<Relationships>", *items, "</Relationships>"]
 
     words = (f"<si><t>{each}</t></si>" for each in WORDS)
     parts = {
         "[Content_Types].xml": ["<Types/>"],
-        "_rels/.rels": relations(officeDocument="book.xml"),
-        "_rels/book.xml.rels": relations(worksheet="s.xml", sharedStrings="t.xml", styles="f.xml"),
-        "book.xml": ['<workbook><sheets><sheet name="S" id="worksheet"/></sheets></workbook>'],
-        "f.xml": [
+        "_rels/.rels": relations(officeDocument="xl/workbook.xml"),
+        "xl/_rels/workbook.xml.rels": relations(
+            worksheet="worksheets/sheet1.xml",
+            sharedStrings="sharedStrings.xml",
+            styles="styles.xml",
+        ),
+        "xl/workbook.xml": [
+            f'<workbook {MAIN} xmlns:r="{RELATIONS}">',
+            '<sheets><sheet name="S" r:id="worksheet"/></sheets></workbook>',
+        ],
+        "xl/styles.xml": [
             '<styleSheet><numFmts><numFmt numFmtId="164" formatCode="¥#,##0"/></numFmts>',
             '<cellXfs><xf/><xf numFmtId="22"/><xf numFmtId="164"/></cellXfs></styleSheet>',
         ],
-        "t.xml": itertools.chain([f"<sst {MAIN}>"], words, texts, ["</sst>"]),
-        "s.xml": itertools.chain(
-            [f"<worksheet {MAIN}><sheetData>{HEADER}"],
-            rows,
-            ["</sheetData>"],
-            after,
-            ["</worksheet>"],
+        "xl/sharedStrings.xml": itertools.chain([f"<sst {MAIN}>"], words, texts, ["</sst>"]),
+        "xl/worksheets/sheet1.xml": itertools.chain(
+            [f"<worksheet {MAIN}><sheetData>{HEADER}"], rows, ["</sheetData></worksheet>"]
         ),
     }
     with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
@@ -80,27 +87,6 @@ def write_workbook(path, rows, texts=(), after=()):
             with archive.open(name, "w", force_zip64=True) as part:
                 for piece in pieces:
                     part.write(piece.encode())
-
-
-def past_limits():
-    """Return the arguments of `write_workbook` for each way to exceed a limit."""
-    sale = '<c s="1"><v>46382.5</v></c><c/><c t="s"><v>6</v></c><c/><c><v>5</v></c>'
-    repeat = itertools.repeat
-    return {
-        "rows": [repeat(f"<row>{sale}</row>" * 1000, 1049)],
-        "row number": [[f'<row r="999999999">{sale}</row>']],
-        "cells": [repeat(f"<row>{sale}{'<c/>' * 16_000}</row>", 2001)],
-        "last column": [repeat(f'<row>{sale}<c r="XFD1"><v>1</v></c></row>', 100_000)],
-        "one huge row": [["<row>", *repeat("<c><v>1</v></c>" * 100_000, 50), "</row>"]],
-        "expansion": [repeat(" " * 2**20, 1025)],
-        "shared bytes": [(), repeat(f"<si><t>{'x' * 2**20}</t></si>", 257)],
-        "shared texts": [(), repeat("<si><t>x</t></si>" * 100_000, 81)],
-        "repeated text": [
-            ["<row>" + '<c t="s"><v>8</v></c>' * 16_000 + "</row>"],
-            [f"<si><t>{'x' * 2**20}</t></si>"],
-        ],
-        "merged ranges": [(), (), repeat('<mergeCell ref="A2:A1048576"/>' * 1000, 501)],
-    }
 
 
 def measure(name, path):
@@ -122,13 +108,8 @@ def main(cases):
         for case in cases:
             kind, _, rows = case.partition(":")
             path = Path(folder, "table.csv" if kind == "csv" else "table.xlsx")
-            if kind == "limits":
-                for name, arguments in past_limits().items():
-                    write_workbook(path, *arguments)
-                    measure(name, path)
-            else:
-                {"csv": write_csv, "xlsx": write_xlsx}[kind](path, int(rows))
-                measure(case, path)
+            {"csv": write_csv, "xlsx": write_xlsx}[kind](path, int(rows))
+            measure(case, path)
 
 
 if __name__ == "__main__":

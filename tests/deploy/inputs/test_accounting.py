@@ -128,48 +128,27 @@ def test_sheets_that_differ_in_columns_or_unit_are_not_joined(book, second, mess
         *('#,##0,"千円"', "#,##0.00_);\\(#,##0.00\\)", "[$JPY]\\ #,##0", "0.00E+00", ";;;"),
     ],
 )
-def test_amount_is_the_stored_number_if_its_format_means_yen(book, code):
+def test_amount_is_the_stored_number_whatever_its_format_shows(book, code):
     path = book([HEADER, sale(1, 1200), sale(2, -30)], formats={"C2": code, "C3": code})
     assert read(path)[0] == ["1200", "-30"]
 
 
-@pytest.mark.parametrize(
-    "code",
-    [
-        *('"¥"#,##0"千円"', "[$$-409]#,##0.00", '#,##0\\ "€"', '0"万"', '"▲"0', "\\-0", "0%"),
-        *('0"000"', '"$"#,##0,"K"', '0"."00', "yyyy-mm-dd"),
-    ],
-)
-def test_amount_whose_format_may_change_it_is_refused_until_a_rule_settles_it(book, code):
-    path = book([HEADER, sale(1, 5), sale(2, 1200)], formats={"C3": code})
-    with pytest.raises(InputError, match=r"line 3: amount: .*--map ignore.format=amount"):
-        read(path)
-    assert read(path, "ignore.format=amount")[0] == ["5", "1200"]
+def test_amount_that_is_formatted_as_a_date_is_refused(book):
+    with pytest.raises(InputError, match=r"line 2: amount: Excel has stored this as a date"):
+        read(book([HEADER, sale(1, 1200)], formats={"C2": "yyyy-mm-dd"}))
 
 
-def test_unit_rule_converts_amounts_only_if_their_format_agrees(book):
+def test_unit_rule_converts_the_stored_amounts(book):
     path = book([HEADER, sale(1, 12)], formats={"C2": '"¥"#,##0"千円"'})
     assert read(path, "unit.amount=千円")[0] == ["12000"]
-    with pytest.raises(InputError, match="another unit"):
-        read(path, "unit.amount=万円")
 
 
-def test_rate_takes_the_unit_of_its_format_only_if_all_rows_and_the_heading_agree(book):
-    rows, code = [["9:00", 600], ["9:30", 60], ["10:00", 0]], '[Blue]#,##0"件/分"'
-    both = {"B2": code, "B3": code}
-    rates, table = read(book([["time", "rate"], *rows], formats=both), columns=RATES, column="rate")
-    assert (rates, table.units["rate"]) == (["600", "60", "0"], "件/分")
-    for heading, formats in (("rate", {"B2": code}), ("rate", {"B3": code}), ("tps", both)):
-        with pytest.raises(InputError, match=r"--map .?unit.rate=件/分"):
-            read(book([["time", heading], *rows], formats=formats), columns=RATES)
-
-
-@pytest.mark.parametrize("code", ['m"月"d"日"', "h:mm", "0.00E+00", "# ?/?"])
+@pytest.mark.parametrize("code", ['m"月"d"日"', "h:mm", "General", "000000", "0.00E+00", "# ?/?"])
 def test_id_that_excel_has_converted_is_refused(book, code):
     path = book(
         [["merchant", "terminal", "contracts"], ["M", 46023, "credit"]], formats={"B2": code}
     )
-    with pytest.raises(InputError, match="line 2: terminals: Excel has stored this as"):
+    with pytest.raises(InputError, match=r"line 2: terminals: Excel has stored this (id )?as"):
         registry_file.read(path)
 
 
@@ -365,12 +344,12 @@ def test_random_workbook_gives_all_its_yen_or_is_refused(book):
         amounts = [draw.randrange(1, 9999) for _ in range(4)]
         rows = [sale(second, each) for second, each in enumerate(amounts)]
         title, title_scale = draw.choice([("売上", 1), ("単位：円", 1), ("(千円)", 1000)])
-        code, scale = draw.choice([("#,##0", 1), ('"¥"0', 1), ('0"万円"', 10_000)])
+        code = draw.choice(["#,##0", '"¥"0', '#,##0,"千円"'])
         split = draw.choice([2, 4, 4])
         head = draw.choice([[HEADER], [["日時", "機器", "金額"], [None, "端末"]]])
         first = [[title], *head, *rows[:split]]
         path = book(first, rows[split:], formats={f"C{len(first)}": code})
-        is_ordinary = (title_scale, scale, split) == (1, 1, 4)
+        is_ordinary = (title_scale, split) == (1, 4)
         outcomes.add(is_ordinary)
         if is_ordinary:
             assert read(path)[0] == list(map(str, amounts))

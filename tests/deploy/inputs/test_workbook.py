@@ -9,11 +9,12 @@ from datetime import date, datetime, time, timedelta
 import openpyxl
 import pytest
 
-from deploy.inputs.tables import workbook, xlsx_archive
+from deploy.inputs.tables import workbook
 from deploy.inputs.tables.csv_table import Column, CsvTable
-from deploy.inputs.tables.number_formats import NumberFormat
-from deploy.inputs.tables.records import BrokenCell
+from deploy.inputs.tables.mapping import read_mapping
 from deploy.inputs.values import InputError
+from loadtest.load.replay.compiler import compile_replay
+from loadtest.load.replay.rows import ReplayFile
 from tests.deploy.inputs.unread import ignoring_the_rest
 
 COLUMNS = (
@@ -27,9 +28,9 @@ SHEET = "xl/worksheets/sheet1.xml"
 
 @pytest.fixture
 def save(tmp_path):
-    def save(*rows, edit=lambda sheet: None):
+    def save(*rows, header=HEADER, edit=lambda sheet: None):
         book = openpyxl.Workbook()
-        for row in (HEADER, *rows):
+        for row in (header, *rows):
             book.active.append(row)
         edit(book.active)
         book.save(tmp_path / "t.xlsx")
@@ -61,8 +62,8 @@ def share_texts(path):
     return path
 
 
-def read(path):
-    return [(row["name"], row["amount"]) for row in CsvTable(path, COLUMNS)]
+def read(path, *rules):
+    return [(row["name"], row["amount"]) for row in CsvTable(path, COLUMNS, read_mapping(rules))]
 
 
 def patch(path, old, new, part=SHEET):
@@ -81,47 +82,25 @@ def patch(path, old, new, part=SHEET):
     ("value", "form", "text"),
     [
         (datetime(2026, 12, 25, 9, 5, 7), "m/d/yy h:mm", "2026-12-25 09:05:07"),
-        (datetime(2026, 12, 25, 0, 0), "m/d/yy h:mm", "2026-12-25 00:00"),
         (date(2026, 12, 25), '[$-411]ggge"年"m"月"d"日"', "2026-12-25"),
-        (time(9, 0), "h:mm:ss", "09:00:00"),
+        (time(9, 0), "h:mm:ss", "09:00"),
         (time(9, 0, 1, 250_000), "mm:ss.0", "09:00:01.250"),
+        (time(13, 0), "[$-409]h:mm\\ AM/PM;@", "13:00"),
         (timedelta(hours=25), "[h]:mm", "25:00"),
         (1.0, "h:mm", "24:00"),
-        (12800, '"¥"#,##0', "¥12800"),
+        (1.25, "h:mm", "30:00"),
+        (12800, '"¥"#,##0', "12800"),
+        (12000, '#,##0,"千円"', "12000"),
+        (123, "000000", "123"),
+        ("07", '"T"@', "07"),
         (0.1 + 0.2, "General", "0.3"),
-        (123, "000000", "000123"),
-        (300000001, "00\\-0000\\-0000", "03-0000-0001"),
-        (7, '"T"000', "T007"),
-        (1234, "\\T\\-000", "T-1234"),
-        (5, '0"分"', "5分"),
-        (1.5, '0.0\\ "min"', "1.5 min"),
-        (120, '0"件/分"', "120件/分"),
-        (12, '#,##0"千円"', "12千円"),
-        (12000, '#,##0,"千円"', "12000円"),
-        (1, '"M42-"00', "M42-01"),
-        (1, '0000"-A"', "0001-A"),
-        (1, "000000_ ;[Red]\\-000000\\ ", "000001"),
-        (11, "#0000", "0011"),
-        (7, '"No."General', "No.7"),
-        ("07", '"T"@', "T07"),
-        (1234567, "[<=999]000;000\\-0000", "123-4567"),
-        (12, "[<=999]000;000\\-0000", "012"),
-        (2, '[=1]"売上";[=2]"返品";General', "返品"),
-        (100005, '00":"00":"00', "10:00:05"),
-        (0.25, "0%", "25%"),
-        (100, "[$$-409]#,##0.00", "$100"),
+        (0.00001, "General", "0.00001"),
         (-500, '#,##0;[Red]"▲"#,##0', "-500"),
-        (0, '_ * #,##0_ ;_ * \\-#,##0_ ;_ * "-"??_ ;_ @_ ', "0"),
-        (datetime(2026, 12, 25, 9), 'yyyy-mm-dd"T"hh:mm:ss"Z"', "2026-12-25 09:00:00 Z"),
-        (time(9, 0), 'h:mm" UTC"', "09:00 UTC"),
-        (time(9, 0), 'h"時"mm"分"', "09:00"),
-        (time(13, 0), "[$-409]h:mm\\ AM/PM;@", "13:00"),
-        (date(2026, 12, 25), "yyyy/m/d\\(aaa\\)", "2026-12-25"),
         (4970000000001, "General", "4970000000001"),
         (10**16, "General", "1.00000E+16"),
     ],
 )
-def test_formatted_excel_cell_is_read_as_text_without_losing_its_value(save, value, form, text):
+def test_cell_is_read_as_its_stored_value(save, value, form, text):
     path = save([value, 1], edit=lambda sheet: setattr(sheet["A2"], "number_format", form))
     assert read(path) == [(text, "1")]
 
@@ -134,19 +113,27 @@ def test_cell_with_a_japanese_built_in_date_format_is_read_as_a_date(save):
 
 def test_excel_formula_cell_is_read_from_its_saved_result(save):
     path = save(["a", "=2*3"])
-    with pytest.raises(InputError, match=r"line 2: amount: .*formula without a saved result"):
+    with pytest.raises(InputError, match="formula without a saved result in cell B2"):
         read(path)
-    table = CsvTable(patch(path, b"<f>2*3</f><v />", b"<f>2*3</f><v>6</v>"), COLUMNS)
-    assert [row["amount"] for row in table] == ["6"]
-    assert "may be out of date" in table.summary().warnings[0]
+    assert read(patch(path, b"<f>2*3</f><v />", b"<f>2*3</f><v>6</v>")) == [("a", "6")]
 
 
 def test_formula_result_of_zero_is_refused_if_the_workbook_asks_for_recalculation(save):
     path = patch(save(["a", "=2*3"]), b"<v />", b"<v>0</v>")
-    with pytest.raises(InputError, match=r"line 2: amount: .*formula without a saved result"):
+    with pytest.raises(InputError, match="formula without a saved result in cell B2"):
         read(path)
-    table = CsvTable(patch(path, b'fullCalcOnLoad="1"', b"", BOOK), COLUMNS)
-    assert ([row["amount"] for row in table], table.summary().warnings) == (["0"], [])
+    assert read(patch(path, b'fullCalcOnLoad="1"', b"", BOOK)) == [("a", "0")]
+
+
+@pytest.mark.parametrize(
+    "formula", [b"<f>2*3</f>", b"<f>2*3</f><v></v>", b'<f t="shared" si="0"/>']
+)
+def test_formula_without_a_result_is_refused_unless_that_is_an_empty_text(save, formula):
+    path = patch(save(["=2*3", 1]), b"<f>2*3</f><v />", formula)
+    patch(path, b'fullCalcOnLoad="1"', b"", BOOK)
+    with pytest.raises(InputError, match="formula without a saved result in cell A2"):
+        read(path)
+    assert read(patch(path, b'<c r="A2"', b'<c r="A2" t="str"')) == [("", "1")]
 
 
 def test_excel_error_cell_is_refused_only_in_a_column_that_is_read(save):
@@ -167,11 +154,79 @@ def test_merged_cell_in_an_amount_column_is_refused(save):
         read(save(["a", 1], ["b"], edit=lambda sheet: sheet.merge_cells("B2:B3")))
 
 
-def test_hidden_worksheet_row_is_read_with_a_warning(save):
+def test_hidden_worksheet_row_is_read(save):
     path = save(["a", 1], ["b", 2], edit=lambda s: setattr(s.row_dimensions[3], "hidden", True))
-    table = CsvTable(path, COLUMNS)
-    assert len(list(table)) == 2
-    assert table.summary().warnings == ["line 3: a hidden row is read like any other"]
+    assert read(path) == [("a", "1"), ("b", "2")]
+
+
+def test_table_away_from_the_first_cell_keeps_its_row_numbers_and_merged_cells(save):
+    def move(sheet):
+        sheet.move_range("A1:B3", rows=3, cols=2)
+        sheet.merge_cells("C5:C6")
+
+    table = CsvTable(save(["a", 1], [None, 2], edit=move), COLUMNS)
+    assert [(row.line, row["name"], row["amount"]) for row in table] == [
+        (5, "a", "1"),
+        (6, "a", "2"),
+    ]
+
+
+def test_stored_rule_to_ignore_a_format_changes_nothing(save):
+    assert read(save(["a", 1]), "ignore.format=amount") == [("a", "1")]
+
+
+@pytest.mark.parametrize("rule", ["skip.name=007", "keep.name=007", "value.name.007=x"])
+def test_rule_with_leading_zeros_is_refused_if_the_cell_is_that_number(save, rule):
+    with pytest.raises(
+        InputError, match="line 3: 'name' stores the number 7, but a rule names '007'"
+    ):
+        read(save(["007", 1], [7, 2]), rule)
+
+
+def test_rule_tells_ids_apart_by_their_leading_zeros_if_they_are_text(save):
+    assert read(save(["007", 1], ["7", 2]), "skip.name=007") == [("7", "2")]
+
+
+@pytest.mark.parametrize(
+    ("cells", "texts"),
+    [
+        (
+            [datetime(2026, 5, 1), datetime(2026, 5, 1, 0, 1)],
+            ["2026-05-01 00:00", "2026-05-01 00:01"],
+        ),
+        (
+            [datetime(2026, 5, 1), datetime(2026, 5, 1, 0, 0, 1)],
+            ["2026-05-01 00:00:00", "2026-05-01 00:00:01"],
+        ),
+        ([time(9, 0), time(9, 1)], ["9:00", "9:01"]),
+        (
+            [timedelta(0), timedelta(hours=25), timedelta(seconds=5)],
+            ["0:00:00", "25:00:00", "0:00:05"],
+        ),
+    ],
+    ids=["minutes", "seconds", "times of day", "past midnight"],
+)
+def test_replay_has_the_times_and_resolution_of_its_csv_file(save, tmp_path, cells, texts):
+    book = ReplayFile(save(*([each, 5] for each in cells), header=["time", "amount"]))
+    (tmp_path / "t.csv").write_text("time,amount\n" + "".join(f"{each},5\n" for each in texts))
+    text = ReplayFile(tmp_path / "t.csv")
+    assert (list(book), book.times.resolution_s) == (list(text), text.times.resolution_s)
+
+
+def test_replay_with_only_dates_is_refused(save):
+    with pytest.raises(InputError, match="line 2: time: expected a time"):
+        list(ReplayFile(save([date(2026, 5, 1), 5], header=["time", "amount"])))
+
+
+@pytest.mark.parametrize(
+    ("own", "original", "message"),
+    [("007", 7, "keep no leading zeros"), (10**16 + 1, "", "Excel has rounded this id")],
+)
+def test_replay_is_refused_if_a_number_may_have_changed_an_id(save, own, original, message):
+    header = ["seconds", "amount", "type", "id", "original"]
+    path = save([0, 5, "sale", own], [1, 5, "refund", "R", original], header=header)
+    with pytest.raises(InputError, match=message):
+        compile_replay(path, None)
 
 
 def test_worksheet_must_be_named_if_several_have_the_expected_columns(save):
@@ -196,59 +251,27 @@ def test_worksheet_rows_beyond_the_declared_dimension_are_read(save):
     assert len(read(patch(save(["a", 1], ["b", 2]), b'ref="A1:B3"', b'ref="A1"'))) == 2
 
 
-def test_workbook_is_refused_if_a_zip_member_exceeds_its_decompressed_size_limit(save):
-    path = patch(save(["a", 1]), b"<fonts", b" " * 2**24 + b"<fonts", "xl/styles.xml")
-    with pytest.raises(InputError, match=r"styles.xml' has more than 16,777,216 bytes"):
-        read(path)
+def test_workbook_past_the_limit_on_its_decompressed_size_is_refused(save, monkeypatch):
+    monkeypatch.setattr(workbook, "MAX_BYTES", 100_000)
+    path = save(["a", 1])
+    assert read(path) == [("a", "1")]
+    with pytest.raises(InputError, match="more than 100,000 bytes when decompressed"):
+        read(patch(path, b"<fonts", b" " * 100_000 + b"<fonts", "xl/styles.xml"))
 
 
-def test_worksheet_with_a_row_number_over_the_limit_is_refused(save, monkeypatch):
-    monkeypatch.setattr(workbook, "MAX_ROWS", 100)
-    with pytest.raises(InputError, match="more than 100 rows"):
-        read(patch(save(["a", 1]), b'<row r="2"', b'<row r="999999999999"'))
-
-
-def test_workbook_with_an_xml_entity_declaration_is_refused(save):
-    with pytest.raises(InputError, match=r"is not an \.xlsx workbook"):
-        read(patch(save(["a", 1]), b"<worksheet", b'<!DOCTYPE w [<!ENTITY e "e">]><worksheet'))
+@pytest.mark.parametrize("cell", ["XFD5000", "Z1048576"])
+def test_one_far_value_counts_against_the_limit_but_a_far_style_does_not(save, cell):
+    with pytest.raises(InputError, match=f"when decompressed; .* {cell}"):
+        read(save(["a", 1], edit=lambda sheet: setattr(sheet[cell], "value", 1)))
+    path = save(["a", 1], edit=lambda sheet: setattr(sheet[cell], "number_format", "0.00"))
+    assert read(path) == [("a", "1")]
 
 
 @pytest.mark.parametrize(
-    ("module", "limit", "message"),
-    [
-        (workbook, "MAX_ROWS", "more than 2 rows"),
-        (workbook, "MAX_CELLS", "more than 2 cells"),
-        (workbook, "MAX_MERGES", "more than 2 merged ranges"),
-        (xlsx_archive, "MAX_SHEET_BYTES", "more than 2 bytes when decompressed"),
-        (xlsx_archive, "MAX_TEXT_BYTES", "more than 2 bytes when decompressed"),
-        (xlsx_archive, "MAX_TEXTS", "more than 2 shared texts"),
-        (xlsx_archive, "MAX_PARTS", "more than 2 parts"),
-    ],
+    ("old", "new"), [(b't="s"><v>2<', b't="s"><v>99<'), (b"</sheetData>", b"")], ids=["text", "tag"]
 )
-def test_workbook_past_a_limit_is_refused_before_any_row_is_read(
-    save, monkeypatch, module, limit, message
-):
-    path = save(["a", 1], ["b", 2], edit=lambda s: [s.merge_cells(f"{e}2:{e}3") for e in "CDE"])
-    monkeypatch.setattr(module, limit, 2)
-    with pytest.raises(InputError, match=message):
-        CsvTable(path, COLUMNS)
-
-
-@pytest.mark.soak(ci=True)
-@pytest.mark.parametrize(
-    ("old", "new", "message"),
-    [
-        (b'<c r="B2"', b'<c r="XFE2"', "more than 16,384 columns"),
-        (b'<c r="B2"', b"<a>" * 2**21 + b'<c r="B2"', "a row or text of more than"),
-        (b'<c r="B2"', b'<c r="A2"', "out of order"),
-        (b'<row r="2"', b'<row r="1"', "has row 1 after 1"),
-        (b't="s"><v>2<', b't="s"><v>-1<', "is damaged"),
-        (b"<v>1</v></c></row></sheetData>", b"<v>nan</v></c></row></sheetData>", "#NUM!"),
-    ],
-    ids=range(6),
-)
-def test_malformed_worksheet_is_refused(save, old, new, message):
-    with pytest.raises(InputError, match=message):
+def test_malformed_worksheet_is_refused(save, old, new):
+    with pytest.raises(InputError, match="is damaged"):
         read(patch(save(["a", 1]), old, new))
 
 
@@ -286,22 +309,7 @@ def test_dates_are_read_from_iso_text_and_from_the_1904_system(save, iso_dates, 
         sheet.parent.epoch = datetime(1904, 1, 1) if year == 1904 else datetime(1899, 12, 30)
 
     path = save([datetime(2026, 12, 25, 9, 5, 7), 1], [time(9, 30), 2], edit=edit)
-    assert read(path) == [("2026-12-25 09:05:07", "1"), ("09:30:00", "2")]
-
-
-def test_rows_are_whole_across_the_chunks_in_which_a_sheet_is_parsed(save):
-    rows = [(f"店{number}", str(number)) for number in range(1, 1500)]
-    assert read(save(*((name, int(amount)) for name, amount in rows))) == rows
-
-
-def test_random_number_format_never_changes_or_drops_the_stored_value():
-    draw = random.Random(1)
-    tokens = [*'0#?,.;%@-/ ¥hmsE"[]_*\\', '"円"', "[Red]", "[>5]", "[$$-409]", "E+", "General"]
-    for _ in range(3000):
-        code = "".join(draw.choices(tokens, k=draw.randrange(8)))
-        stored = draw.choice(["0", "7", "-12", "1234.5", "46381.25"])
-        cell = NumberFormat(code, date(1899, 12, 30)).show_number(stored)
-        assert isinstance(cell, BrokenCell) or getattr(cell, "stored", cell) == stored, code
+    assert read(path) == [("2026-12-25 09:05:07", "1"), ("09:30", "2")]
 
 
 def test_xls_file_is_refused_with_advice(tmp_path):

@@ -257,12 +257,25 @@ def test_mail_address_with_consecutive_dots_is_quoted_and_survives_an_export(tmp
 
 def test_workbook_with_merged_merchant_cells_registers_each_terminal(tmp_path):
     book = openpyxl.Workbook()
-    for row in (["加盟店番号", "契約", "端末番号"], [12, "クレジット", "T1"], [None, None, "T2"]):
+    for row in (
+        ["加盟店番号", "契約", "端末番号"],
+        ["0012", "クレジット", "T1"],
+        [None, None, "T2"],
+    ):
         book.active.append(row)
-    book.active["A2"].number_format = "0000"
     book.active.merge_cells("A2:A3")
     book.save(tmp_path / "m.xlsx")
     assert registry_file.read(tmp_path / "m.xlsx").terminals == {"T1": "0012", "T2": "0012"}
+
+
+def test_merchant_id_in_a_number_cell_is_refused(tmp_path):
+    book = openpyxl.Workbook()
+    book.active.append(["merchant", "contracts"])
+    book.active.append([12, "credit"])
+    book.active["A2"].number_format = "0000"
+    book.save(tmp_path / "m.xlsx")
+    with pytest.raises(InputError, match=r"line 2: merchant: .* as a number .* as text"):
+        registry_file.read(tmp_path / "m.xlsx")
 
 
 def test_validate_accepts_a_merchant_file_over_one_mebibyte(tmp_path):
