@@ -1,13 +1,15 @@
 """The one reader of users' files. It handles encodings and size limits, and names the file."""
 
-import codecs
-import io
+import importlib.util
+import math
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import Any, Final
+
+import charset_normalizer
 
 from deploy.inputs import schema, toml_text
 from deploy.inputs.problems import combine, split
@@ -19,13 +21,10 @@ ZIP_SIGNATURE: Final = b"PK\x03\x04"
 OLE_SIGNATURE: Final = b"\xd0\xcf\x11\xe0"
 """The start of an .xls file, and of an .xlsx file with a password."""
 
-_CHUNK_BYTES: Final = 64 * 1024
-_CODING: Final = re.compile(rb"(?:(?:#.*|\r)?\n)??[ \t]*#.*?coding[:=][ \t]*([-\w.]+)")
-_BOMS: Final = (
-    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),  # UTF-16 LE's mark is a prefix of it
-    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
-    ((codecs.BOM_UTF8,), "utf-8-sig"),
-)
+_ENCODINGS: Final = ["utf_8", "utf_32", "utf_16", "cp932"]
+"""A file is read in the first of these that it is valid in. UTF-16 and UTF-32 need their BOM."""
+_NOT_TEXT: Final = re.compile("[\0\x80\uf8f0-\uf8f3]")
+"""NUL, and what Python makes of the bytes that CP932 leaves undefined, instead of failing."""
 
 
 def load[T](path: Path, kind: type[T]) -> T:
@@ -62,7 +61,10 @@ def _with_line(problem: ValueError, text: str) -> ValueError:
 
 
 def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
-    """Read a UTF-8, UTF-16 or CP932 file, with line ends as `\\n`. Raises `InputError`."""
+    """Read a text file, with line ends as `\\n`. Raises `InputError`.
+
+    A `.py` file is decoded as Python decodes it, and any other by `decode`.
+    """
     with naming(path):
         try:
             with path.open("rb") as file:
@@ -73,12 +75,9 @@ def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
             raise InputError("is an Excel workbook or a ZIP archive; expected a text file")
         if len(data) > max_bytes:
             raise InputError(f"is larger than the limit of {max_bytes:,} bytes")
-        if path.suffix == ".py" and (declared := _CODING.match(data)):
-            # An editor may have converted the file to UTF-8, and kept the declaration.
-            for encoding in ("utf-8", declared[1].decode()):
-                with suppress(UnicodeError, LookupError):
-                    return re.sub(r"\r\n?", "\n", data.decode(encoding))
-        return re.sub(r"\r\n?", "\n", data.decode(detect_encoding(io.BytesIO(data))))
+        if path.suffix == ".py":
+            return _decode_python(data)
+        return re.sub(r"\r\n?", "\n", decode(data)[0])
 
 
 def resolve(name: str, base: Path) -> Path:
@@ -98,24 +97,28 @@ def naming(where: Path | str) -> Iterator[None]:
         raise combine(InputError(f"{where}: {single}") for single in split(problem)) from problem
 
 
-def detect_encoding(file: BinaryIO) -> str:
-    """Find the encoding in which a whole seekable file is text. Raises `InputError`."""
-    for encoding in _candidate_encodings(file.read(_CHUNK_BYTES)):
-        file.seek(0)
-        # Python maps the bytes that CP932 leaves undefined to these instead of failing.
-        invalid = re.compile("[\0\x80\uf8f0-\uf8f3]" if encoding == "cp932" else "\0")
-        chunks = iter(lambda: file.read(_CHUNK_BYTES), b"")
-        with suppress(UnicodeError):
-            if not any(map(invalid.search, codecs.iterdecode(chunks, encoding))):
-                return encoding
-    raise InputError("is not text in UTF-8, UTF-16 or CP932 (Shift_JIS); save it as UTF-8")
+def decode(data: bytes) -> tuple[str, str]:
+    """Return a file's text and its encoding, such as `UTF-8`. Raises `InputError`."""
+    # The library would rank the valid readings by how likely their text is, which misreads some
+    # UTF-8 and refuses rare names. Without a threshold, it keeps them all.
+    readings = charset_normalizer.from_bytes(
+        data, cp_isolation=_ENCODINGS, threshold=math.inf, preemptive_behaviour=False
+    )
+    first = min(readings, key=lambda each: _ENCODINGS.index(each.encoding), default=None)
+    if first is not None:
+        text = str(first)
+        if not (_NOT_TEXT.search(text) if first.encoding == "cp932" else "\0" in text):
+            return text, first.encoding.upper().replace("_", "-")
+    raise InputError(
+        "is not text in UTF-8, UTF-16 with a BOM or CP932 (Shift_JIS); save it as UTF-8"
+    )
 
 
-def _candidate_encodings(data: bytes) -> tuple[str, ...]:
-    """Returns the text encodings to try, based on a byte order mark or zero bytes in `data`."""
-    for marks, encoding in _BOMS:
-        if data.startswith(marks):
-            return (encoding,)
-    if data.count(0) * 8 > len(data):  # the high bytes of ASCII characters in UTF-16
-        return ("utf-16-be" if data[::2].count(0) > data[1::2].count(0) else "utf-16-le",)
-    return "utf-8", "cp932"
+def _decode_python(data: bytes) -> str:
+    try:
+        return importlib.util.decode_source(data)
+    except (SyntaxError, UnicodeError, LookupError) as problem:
+        raise InputError(
+            f"is not in UTF-8, or not in the encoding that it declares ({problem}); "
+            "save it as UTF-8 without a `coding` comment"
+        ) from problem

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TextIO
 
-from deploy.inputs.files import detect_encoding
+from deploy.inputs.files import decode
 from deploy.inputs.values import InputError
 
 HEADER_WITHIN_LINES: Final = 50
@@ -84,7 +84,7 @@ class CsvSource:
     def __init__(self, path: Path, encoding: str, separator: str, head: list[str]) -> None:
         self._path, self._encoding, self._head = path, encoding, head
         self.separator = separator
-        self.description = f"{encoding.upper().removesuffix('-SIG')} with {_SEPARATORS[separator]}"
+        self.description = f"{encoding} with {_SEPARATORS[separator]}"
 
     def head(self) -> Iterator[Record]:
         """Yields the file's first lines as records, which are candidates for the header row.
@@ -137,8 +137,8 @@ def csv_sources(path: Path) -> list[Source]:
 
     Raises `InputError` or `OSError`.
     """
-    with path.open("rb") as data:
-        encoding = detect_encoding(data)
+    # Only the encoding is kept, so that a pass over the rows does not hold the whole text.
+    encoding = decode(path.read_bytes())[1]
     with path.open(encoding=encoding) as file:
         head = list(itertools.islice(_read_lines(file), HEADER_WITHIN_LINES))
     return [CsvSource(path, encoding, each, head) for each in _SEPARATORS]

@@ -21,7 +21,7 @@ def read(tmp_path, data):
     return [(r.line, r["name"], r.parse("amount", parse_amount)) for r in CsvTable(path, COLUMNS)]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp932"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp932"])
 @pytest.mark.parametrize("separator", ",\t;|")
 def test_csv_export_with_title_and_total_rows_is_read(tmp_path, encoding, separator):
     text = '"売上" 一覧\r\n\r\n'

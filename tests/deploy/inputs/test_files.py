@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 import msgspec
 import pytest
-from hypothesis import given, seed, settings
+from hypothesis import example, given, seed, settings
 from hypothesis import strategies as st
 
 from deploy.inputs import files, schema, toml_text
@@ -42,9 +42,7 @@ def load(tmp_path):
     return load
 
 
-@pytest.mark.parametrize(
-    "encoding", ["utf-8-sig", "cp932", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
-)
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "cp932", "utf-16", "utf-32"])
 def test_toml_file_parses_the_same_in_every_encoding(load, encoding):
     assert load(TEXT.replace("\n", "\r\n").encode(encoding)) == PLAN
 
@@ -149,11 +147,49 @@ def test_randomly_edited_toml_parses_or_raises_an_input_error(examples):
     check()
 
 
-@pytest.mark.parametrize(
-    ("declared", "saved"),
-    [("euc-jp", "euc-jp"), ("euc-jp", "utf-8"), ("utf-8", "cp932"), ("unknown", "cp932")],
-)
-def test_python_file_is_read_in_its_declared_encoding_if_that_fits(tmp_path, declared, saved):
-    text = f"#!/usr/bin/python3\n# -*- coding: {declared} -*-\nname = '本番ソフト'\n"
-    (tmp_path / "bank.py").write_bytes(text.encode(saved))
+@pytest.mark.parametrize("encoding", ["utf-8", "euc-jp", "cp932"])
+def test_python_file_is_read_in_its_declared_encoding(tmp_path, encoding):
+    text = f"#!/usr/bin/python3\n# -*- coding: {encoding} -*-\nname = '本番ソフト'\n"
+    (tmp_path / "bank.py").write_bytes(text.encode(encoding))
     assert files.read_text(tmp_path / "bank.py") == text
+
+
+@pytest.mark.parametrize("first_line", ["", "# coding: utf-8", "# coding: unknown"])
+def test_python_file_that_python_cannot_decode_is_refused(tmp_path, first_line):
+    (tmp_path / "bank.py").write_bytes(f"{first_line}\n\nname = '本番'\n".encode("cp932"))
+    with pytest.raises(InputError, match=r"bank\.py: .*save it as UTF-8"):
+        files.read_text(tmp_path / "bank.py")
+
+
+@seed(1)
+@settings(max_examples=100)
+@given(
+    st.text(st.characters(codec="utf-8", exclude_characters="\0\ufeff") | st.sampled_from("店＝Aｱ"))
+)
+@example("店＝A")
+@example("# coding: cp932 店")
+def test_valid_utf_8_is_always_read_as_utf_8(name):
+    for text in (name, f"merchant,name,contracts\nM1,{name},credit\n"):
+        assert files.decode(text.encode()) == (text, "UTF-8")
+        assert files.decode(text.encode("utf-8-sig")) == (text, "UTF-8")
+
+
+@pytest.mark.parametrize("name", ["髙﨑㈱①", "ｶ)ﾔﾏﾀﾞ", "龠鬮＝A"])
+@pytest.mark.parametrize("encoding", ["CP932", "UTF-16"])
+def test_rare_name_is_read_as_japanese_excel_saves_it(name, encoding):
+    assert files.decode(f"M1,{name}".encode(encoding)) == (f"M1,{name}", encoding)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        "a,店".encode("utf-16-le"),
+        "a,b".encode("utf-16-be"),
+        "a,店".encode("utf-8-sig")[:-1],
+        b"a\xa0",
+    ],
+    ids=["UTF-16 LE without BOM", "UTF-16 BE without BOM", "cut short", "Latin-1"],
+)
+def test_bytes_in_no_supported_encoding_are_refused(data):
+    with pytest.raises(InputError, match="save it as UTF-8"):
+        files.decode(data)
