@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache
 from typing import Final, Literal, NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -328,8 +328,7 @@ def split_date(text: str, order: DateOrder | None = None) -> tuple[date | None, 
         if _match(r"\d\d?[-/]\d\d?([-/]\d\d)?( .*)?|\d\d?月.*", text):
             raise _invalid("a date with a year of four digits, such as 2017-05-29", text)
         return None, clean(text).lower()
-    readings = _date_readings(found)
-    days = sorted({day for each, day in readings.items() if order in (None, each)})
+    days = _list_days(found.string[: found.start("rest")], order)
     if not days:
         raise _invalid("a date from 1970 on, such as 2017-05-29", text)
     if len(days) > 1:
@@ -352,6 +351,14 @@ def date_order(text: str) -> DateOrder | None:
     found = _match(_DATE_AND_REST, text)
     readings = _date_readings(found) if found else {}
     return next(iter(readings)) if len(readings) == 1 else None
+
+
+@lru_cache(maxsize=1024)  # the rows of a table share a few dates
+def _list_days(text: str, order: DateOrder | None) -> tuple[date, ...]:
+    """Return the days that a date without a time can mean, the earliest first."""
+    found = _match(_DATE_AND_REST, text)
+    readings = _date_readings(found) if found else {}
+    return tuple(sorted({day for each, day in readings.items() if order in (None, each)}))
 
 
 def _date_readings(found: re.Match[str]) -> dict[DateOrder, date]:

@@ -401,6 +401,7 @@ def _assume_approval(approval_code: str) -> str:
     return APPROVED
 
 
+@lru_cache(maxsize=256)
 def _parse_code(text: str) -> str:
     """Parse a response code, restoring a leading zero that a spreadsheet has dropped."""
     code = re.sub(r"^'|\.0+$", "", values.clean(text).upper())

@@ -78,6 +78,7 @@ _MAX_FIRST_OFFSET_S: Final = 3600
 _CLOCK_HEADING: Final = re.compile("時刻|日時|時間帯|date/?time")
 _ELAPSED_HEADING: Final = re.compile("seconds|offset|elapsed|経過")
 _CLOCK_MARK: Final = re.compile(r"\d(:|時(?!間))")
+_COMPACT_STAMP: Final = re.compile(r"\d{8}[ Tt]?\d{4}(\d\d)?([Zz]|\+.*)?")
 _HALF_OF_DAY: Final = re.compile("[ap]m|午[前後]")
 _YEAR_LAST: Final = re.compile(r"\d\d?[-/. ]+\d\d?[-/. ]+\d{4}")
 _FRACTION: Final = re.compile(r"\.|e-|ms|milli|ミリ", re.I)
@@ -218,8 +219,7 @@ class TimeReader:
             raise InputError("is empty; is this a total row, or is the cell merged with another?")
         if text.isdigit() and len(text) <= 6 and not self._elapsed_only:
             text = self._expand_compact(text) if day_text or self._clock_only else text
-        is_stamp = re.fullmatch(r"\d{8}[ Tt]?\d{4}(\d\d)?([Zz]|\+.*)?", text)
-        if not (is_stamp or _CLOCK_MARK.search(text)):
+        if not (_CLOCK_MARK.search(text) or _COMPACT_STAMP.fullmatch(text)):
             if day_text or re.search(r"\d[-/年]\d", text):
                 raise InputError(f"{_EXAMPLE}, not {quote(f'{day_text} {text}'.strip())}")
             return self._elapsed(text)

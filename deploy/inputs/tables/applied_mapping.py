@@ -220,7 +220,7 @@ class AppliedMapping:
         return reason
 
     def check_numbers(self, record: Record) -> None:
-        """Raise `InputError` if a rule would miss a workbook's number only for its leading zeros."""
+        """Raise `InputError` if a rule misses a workbook's number only by leading zeros."""
         for at, padded in self._padded.items():
             cell = record.cells[at] if at < len(record.cells) else ""
             if isinstance(cell, NumberCell) and cell in padded:
@@ -248,6 +248,8 @@ class AppliedMapping:
 
     def skips_first_cell(self, cells: Sequence[str]) -> bool:
         """Whether a `skip` rule names a row's label, which no stray separator can have shifted."""
+        if not self._filters:
+            return False
         at = next((at for at, cell in enumerate(cells) if cell), 0)
         rules = (rule for rule in self._filters if rule.position == at and not rule.keeps)
         return at != self._found.get(AMOUNT.name) and any(e.leaves_out(cells[at]) for e in rules)

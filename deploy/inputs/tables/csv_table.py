@@ -4,6 +4,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
@@ -155,7 +156,7 @@ class CsvTable:
                     if reason in (TOTAL, TRAILER):
                         yield self._row(record, labels, reason)
                     elif reason in (COMMENT, ABOVE_HEADER, IGNORED_BY_RULE):
-                        self._stated.read_note(record._replace(skipped=""))
+                        self._stated.read_note(replace(record, skipped=""))
                         self.on_note(self._row(record, labels, reason))
                     continue
                 self._check_record(record)
@@ -189,7 +190,8 @@ class CsvTable:
 
     def titles(self) -> Iterator[Row]:
         """Yield the lines above the header that no rule ignores. They have `values` only."""
-        for line, cells, *_ in self._source.head():
+        for record in self._source.head():
+            line, cells = record.line, record.cells
             if line < self._header.rows[0].line and line not in self.mapping.ignored_lines:
                 yield Row(self.path, line, {}, cells, totals.find_labels(cells), ABOVE_HEADER)
 
@@ -389,7 +391,7 @@ class CsvTable:
     def _row(self, record: Record, labels: Sequence[int], skipped: str = "") -> Row:
         cells = record.cells
         named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
-        named = self._rules.translate(self._rules.subtract(named, cells))
+        self._rules.translate(self._rules.subtract(named, cells))
         return Row(self.path, record.line, named, cells, labels, skipped, record.origin)
 
     def _check_record(self, record: Record) -> None:

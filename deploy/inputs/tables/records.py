@@ -5,8 +5,9 @@ import itertools
 from _csv import Reader
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, TextIO
+from typing import Final, Protocol, TextIO
 
 from deploy.inputs.files import decode
 from deploy.inputs.values import InputError
@@ -30,7 +31,8 @@ _TRIMMED: Final = "\ufeff\x1a"
 _SEPARATORS: Final = {",": "commas", "\t": "tabs", ";": "semicolons", "|": "bars"}
 
 
-class Record(NamedTuple):
+@dataclass(slots=True)
+class Record:
     """The cells that start at `line`, counted from 1. `warning` is a doubt about them.
 
     `origin` follows the line in a message, if the file numbers it differently. `skipped` is the

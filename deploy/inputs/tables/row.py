@@ -14,7 +14,7 @@ from deploy.inputs.values import (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # a frozen one takes several times as long to build
 class Row:
     """A data row that starts at `line`, counted from 1. `cells` is keyed by `Column.name`.
 
@@ -38,7 +38,7 @@ class Row:
     def parse[T](self, column: str, parser: Callable[[str], T]) -> T:
         """Parse a cell. A `ValueError` becomes an `InputError` with file, line and column."""
         try:
-            return parser(self[column])
+            return parser(self.cells.get(column, ""))
         except ValueError as problem:
             hint = ""
             if isinstance(problem, UnknownValueError):

@@ -5,7 +5,7 @@ import unicodedata
 from collections.abc import Sequence
 from typing import Final
 
-_WORDS: Final = ("計", "total", "sum", "平均", "最大", "件数", "average", "avg", "max", "count")
+_WORD: Final = re.compile("計|total|sum|平均|最大|件数|average|avg|max|count")
 _CERTAIN: Final = re.compile(
     r".*(合 *計|小 *計|総 *計|中計|累計)(金?額)?|(.* |.*(\d時|時台|端末|店舗?))?計"
     r"|(.* )?(sub|grand)[- ]?totals?"
@@ -45,7 +45,7 @@ def is_sum(label: str) -> bool:
 
 def _has_word(text: str) -> bool:
     """Whether a text has one of the words of which every label has one. This is a quick test."""
-    return any(map(unicodedata.normalize("NFKC", text).casefold().__contains__, _WORDS))
+    return bool(_WORD.search(unicodedata.normalize("NFKC", text).casefold()))
 
 
 def _normalise_label(cell: str) -> str:
