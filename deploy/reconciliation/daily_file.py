@@ -273,7 +273,7 @@ class DailyFile:
 
     def _read_time(self, row: Row) -> tuple[int, int] | None:
         """Return a row's time and its resolution, and warn if it cannot be read."""
-        text = row["processed_at"]
+        text = self.table.complete_time("processed_at", row["processed_at"])
         time = self._parse_time_cells(row[self._date_column], row["processed_time"], text)
         if text and not time:
             self.table.warn(row.line, "processed_at is not a date and time, and is ignored")

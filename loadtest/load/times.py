@@ -13,7 +13,6 @@ from deploy.inputs import values
 from deploy.inputs.tables.csv_table import Column, CsvTable, Row
 from deploy.inputs.tables.header import list_headings
 from deploy.inputs.tables.mapping import format_rule
-from deploy.inputs.tables.records import DateCell
 from deploy.inputs.tables.vocabulary import DATE_HEADINGS
 from deploy.inputs.values import InputError, quote
 from kessai_wire.values import JST
@@ -209,9 +208,9 @@ class TimeReader:
     def _parse(self, date_cell: str, time_cell: str) -> ParsedTime:
         """Parse a row's time and date cells as a timestamp, time of day or elapsed time."""
         if "time" in self._table.found:
-            time_cell = self._complete(time_cell)
+            time_cell = self._table.complete_time("time", time_cell)
         else:
-            date_cell = self._complete(date_cell)
+            date_cell = self._table.complete_time("date", date_cell)
         text, day_text = values.clean(time_cell), values.clean(date_cell)
         if not text:
             text, day_text = day_text, ""
@@ -244,22 +243,6 @@ class TimeReader:
             is_undated=not dated,
             is_late=has_two_parts and clock.since_midnight > timedelta(days=1),
         )
-
-    def _complete(self, cell: str) -> str:
-        """Restore the midnight or the seconds of 0 in a workbook's time, if others have theirs."""
-        if not isinstance(cell, DateCell) or cell.count(":") == 2 or not self._most_colons:
-            return cell
-        text = cell if ":" in cell else f"{cell} 00:00"
-        return f"{text}:00" if self._most_colons == 2 else text
-
-    @cached_property
-    def _most_colons(self) -> int:
-        """Return 2 if a workbook's time has seconds, else 1 if one has minutes, and otherwise 0."""
-        most = 0
-        for cell in self._table.scan_column("time" if "time" in self._table.found else "date"):
-            if isinstance(cell, DateCell) and (most := max(most, cell.count(":"))) == 2:
-                break
-        return most
 
     def _parse_time_of_day(self, text: str, dated: bool) -> tuple[values.Clock, float | None]:
         """Parse a time such as `9:00` or `9:00-9:30`; return its start and any length in s."""

@@ -76,6 +76,8 @@ class CsvTable:
     ) -> None:
         self.path, self.mapping = path, mapping
         self._kind = kind
+        self._colons: dict[str, int] = {}
+        """By column, 2 if a workbook's times have seconds, 1 for minutes, and 0 for dates."""
         self.on_filtered: Callable[[Row], None] = lambda row: None
         """Called with each row that a filter leaves out, as the file's totals may include it."""
         self.on_note: Callable[[Row], None] = lambda row: None
@@ -187,6 +189,21 @@ class CsvTable:
 
     def _scan_values(self) -> Iterator[Sequence[str]]:
         return (row.values for row in self.scan())
+
+    def complete_time(self, column: str, cell: str) -> str:
+        """Restore the midnight or seconds of 0 in a workbook's time, if its column has others."""
+        if not isinstance(cell, DateCell) or cell.count(":") == 2:
+            return cell
+        if column not in self._colons:
+            most = 0
+            for other in self.scan_column(column):
+                if isinstance(other, DateCell) and (most := max(most, other.count(":"))) == 2:
+                    break
+            self._colons[column] = most
+        if self._colons[column] == 0:
+            return cell
+        text = cell if ":" in cell else f"{cell} 00:00"
+        return DateCell(f"{text}:00" if self._colons[column] == 2 else text)
 
     def titles(self) -> Iterator[Row]:
         """Yield the lines above the header that no rule ignores. They have `values` only."""

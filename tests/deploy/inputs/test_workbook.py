@@ -13,6 +13,7 @@ from deploy.inputs.tables import workbook
 from deploy.inputs.tables.csv_table import Column, CsvTable
 from deploy.inputs.tables.mapping import read_mapping
 from deploy.inputs.values import InputError
+from deploy.reconciliation.daily_file import DailyFile
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.replay.rows import ReplayFile
 from tests.deploy.inputs.unread import ignoring_the_rest
@@ -211,6 +212,16 @@ def test_replay_has_the_times_and_resolution_of_its_csv_file(save, tmp_path, cel
     (tmp_path / "t.csv").write_text("time,amount\n" + "".join(f"{each},5\n" for each in texts))
     text = ReplayFile(tmp_path / "t.csv")
     assert (list(book), book.times.resolution_s) == (list(text), text.times.resolution_s)
+
+
+@pytest.mark.parametrize(("hour", "resolution_ms"), [(9, 1000), (0, 86_400_000)])
+def test_midnight_in_a_daily_file_is_exact_if_another_row_has_a_time(save, hour, resolution_ms):
+    path = save(
+        ["00000004A001", "SALE", 5, datetime(2026, 5, 1)],
+        ["00000004B001", "SALE", 5, datetime(2026, 5, 1, hour)],
+        header=["rrn", "type", "amount", "processed_at"],
+    )
+    assert [row.resolution_ms for row, _ in DailyFile(path)] == [resolution_ms] * 2
 
 
 def test_replay_with_only_dates_is_refused(save):
