@@ -42,7 +42,9 @@ _FORMULA_CELL: Final = re.compile(
     rb"\s*+(?:<(?:\w+:)?(?:v>(?P<result>[^<]*+)|(?P<inline>is>)))?"
 )
 _TEXT_RESULT: Final = re.compile(rb"""\st=["']str""")
-_ASKS_TO_CALCULATE: Final = re.compile(rb"""fullCalcOnLoad=["'][1t]|calcOnSave=["'][0f]""")
+_NOT_CALCULATED: Final = re.compile(
+    rb"""calcPr\s(?:[^<>]*fullCalcOnLoad=["'][1t]|(?=[^<>]*manual)[^<>]*calcOnSave=["'][0f])"""
+)
 _DAMAGE: Final = (
     *(zipfile.BadZipFile, zlib.error, EOFError),
     *(RuntimeError, OverflowError, ValueError),
@@ -151,7 +153,7 @@ def _check_archive(archive: zipfile.ZipFile) -> None:
     size = sum(each.file_size for each in archive.infolist())
     _check_size(size)
     settings = archive.read(parts["xl/workbook.xml"]) if "xl/workbook.xml" in parts else b""
-    is_calculated = not _ASKS_TO_CALCULATE.search(settings)
+    is_calculated = not _NOT_CALCULATED.search(settings)
     for part in archive.infolist():
         if b"sheetData" in (xml := archive.read(part)):
             _check_formulas(xml, is_calculated=is_calculated)
@@ -182,7 +184,8 @@ def _check_formulas(xml: bytes, *, is_calculated: bool) -> None:
             cell = _FILLED_CELL.match(found[0])
             where = f" in cell {(cell[1] + cell[2]).decode()}" if cell else ""
             raise InputError(
-                f"has a formula without a saved result{where}; open and save the file in Excel"
+                f"has a formula without a saved result{where}; "
+                "open the file in Excel, and save it with automatic calculation"
             )
 
 

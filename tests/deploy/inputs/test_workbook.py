@@ -123,7 +123,9 @@ def test_formula_result_of_zero_is_refused_if_the_workbook_asks_for_recalculatio
     path = patch(save(["a", "=2*3"]), b"<v />", b"<v>0</v>")
     with pytest.raises(InputError, match="formula without a saved result in cell B2"):
         read(path)
-    assert read(patch(path, b'fullCalcOnLoad="1"', b"", BOOK)) == [("a", "0")]
+    with pytest.raises(InputError, match="save it with automatic calculation"):
+        read(patch(path, b'fullCalcOnLoad="1"', b'calcMode="manual" calcOnSave="0"', BOOK))
+    assert read(patch(path, b'calcMode="manual"', b"", BOOK)) == [("a", "0")]
 
 
 @pytest.mark.parametrize(
