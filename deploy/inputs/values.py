@@ -297,7 +297,7 @@ def parse_clock(
                 hours = hours % 12 + 12 * half.startswith(("p", "午後"))
             minutes = int(found["minutes"] or found["minutes_ja"] or 0)
             seconds = (found["seconds"] or found["seconds_ja"] or "").replace(",", ".")
-            elapsed = timedelta(hours=hours, minutes=minutes, seconds=float(seconds or 0))
+            elapsed = timedelta(seconds=3600 * hours + 60 * minutes + float(seconds or 0))
             return Clock(
                 elapsed,
                 _resolve_zone(found["zone"], zone, text) if found["zone"] else zone,

@@ -39,7 +39,8 @@ def parse_time(text: str, *, zone: tzinfo = JST) -> tuple[int, int] | None:
     with suppress(ValueError, OverflowError):
         if found := _ISO.fullmatch(text):  # much faster than the general case
             moment = datetime.fromisoformat(text)
-            moment = moment.replace(tzinfo=moment.tzinfo or zone)
+            if moment.tzinfo is None:
+                moment = moment.replace(tzinfo=zone)
             return round(1000 * moment.timestamp()), _resolution_ms(found[1] or "")
         text = values.clean(text).removeprefix("'")
         if found := _UNIX.fullmatch(text):

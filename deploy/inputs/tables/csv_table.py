@@ -75,7 +75,7 @@ class CsvTable:
         kind: str = "",
     ) -> None:
         self.path, self.mapping = path, mapping
-        self._kind = kind
+        self._kind, self._has_rules = kind, bool(mapping)
         self._colons: dict[str, int] = {}
         """By column, 2 if a workbook's times have seconds, 1 for minutes, and 0 for dates."""
         self.on_filtered: Callable[[Row], None] = lambda row: None
@@ -408,7 +408,8 @@ class CsvTable:
     def _row(self, record: Record, labels: Sequence[int], skipped: str = "") -> Row:
         cells = record.cells
         named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
-        self._rules.translate(self._rules.subtract(named, cells))
+        if self._has_rules:
+            self._rules.translate(self._rules.subtract(named, cells))
         return Row(self.path, record.line, named, cells, labels, skipped, record.origin)
 
     def _check_record(self, record: Record) -> None:

@@ -119,13 +119,13 @@ class CsvSource:
         """Builds a CSV record, with a warning if a quoted cell seems to contain another row."""
         if len(cells) > MAX_COLUMNS:
             raise InputError(f"line {line}: has more than {MAX_COLUMNS:,} columns")
-        warning = ""
-        if spans_lines and any(self._holds_row(each, len(cells)) for each in cells):
-            warning = _ROW_IN_CELL
+        holds_row = spans_lines and any(self._holds_row(each, len(cells)) for each in cells)
         cells = list(map(str.strip, cells))
         if '="' in "".join(cells):
             cells = list(map(_unwrap, cells))
-        return Record(line, cells, warning, may_hide_rows=bool(warning))
+        if holds_row:
+            return Record(line, cells, _ROW_IN_CELL, may_hide_rows=True)
+        return Record(line, cells)
 
     def _holds_row(self, cell: str, width: int) -> bool:
         """Whether a multi-line CSV cell looks like it swallowed the next row (unclosed quote)."""

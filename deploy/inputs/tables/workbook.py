@@ -8,7 +8,7 @@ import itertools
 import re
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -85,7 +85,8 @@ class Sheet:
         if self._sheet.start is None:
             return
         margin = [""] * self._sheet.start[1]  # the library leaves out the empty columns at the left
-        for line, row in enumerate(self._sheet.iter_rows(preserve_errors=True), 1):
+        rows: Iterator[Sequence[object]] = self._sheet.iter_rows(preserve_errors=True)
+        for line, row in enumerate(rows, 1):
             cells = [*margin, *map(_to_text, row)]
             while cells and not cells[-1]:
                 cells.pop()
