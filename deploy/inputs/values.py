@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache
 from typing import Final, Literal, NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -297,7 +297,7 @@ def parse_clock(
                 hours = hours % 12 + 12 * half.startswith(("p", "午後"))
             minutes = int(found["minutes"] or found["minutes_ja"] or 0)
             seconds = (found["seconds"] or found["seconds_ja"] or "").replace(",", ".")
-            elapsed = timedelta(hours=hours, minutes=minutes, seconds=float(seconds or 0))
+            elapsed = timedelta(seconds=3600 * hours + 60 * minutes + float(seconds or 0))
             return Clock(
                 elapsed,
                 _resolve_zone(found["zone"], zone, text) if found["zone"] else zone,
@@ -328,8 +328,7 @@ def split_date(text: str, order: DateOrder | None = None) -> tuple[date | None, 
         if _match(r"\d\d?[-/]\d\d?([-/]\d\d)?( .*)?|\d\d?月.*", text):
             raise _invalid("a date with a year of four digits, such as 2017-05-29", text)
         return None, clean(text).lower()
-    readings = _date_readings(found)
-    days = sorted({day for each, day in readings.items() if order in (None, each)})
+    days = _list_days(found.string[: found.start("rest")], order)
     if not days:
         raise _invalid("a date from 1970 on, such as 2017-05-29", text)
     if len(days) > 1:
@@ -352,6 +351,14 @@ def date_order(text: str) -> DateOrder | None:
     found = _match(_DATE_AND_REST, text)
     readings = _date_readings(found) if found else {}
     return next(iter(readings)) if len(readings) == 1 else None
+
+
+@lru_cache(maxsize=1024)  # the rows of a table share a few dates
+def _list_days(text: str, order: DateOrder | None) -> tuple[date, ...]:
+    """Return the days that a date without a time can mean, the earliest first."""
+    found = _match(_DATE_AND_REST, text)
+    readings = _date_readings(found) if found else {}
+    return tuple(sorted({day for each, day in readings.items() if order in (None, each)}))
 
 
 def _date_readings(found: re.Match[str]) -> dict[DateOrder, date]:

@@ -1,14 +1,13 @@
 """Applies the rules of a `TableMapping` to the header and rows of one table."""
 
 import re
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
-from itertools import repeat
 from typing import Final
 
-from deploy.inputs.tables.chunks import Columns, find_rows
 from deploy.inputs.tables.declared_columns import DeclaredColumns
 from deploy.inputs.tables.header import (
     ZONE_NAME,
@@ -21,7 +20,7 @@ from deploy.inputs.tables.header import (
     unit_in_heading,
 )
 from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise, normalise_item
-from deploy.inputs.tables.records import BrokenCell, Record
+from deploy.inputs.tables.records import BrokenCell, NumberCell, Record
 from deploy.inputs.tables.summary import FILTERED_BY
 from deploy.inputs.tables.vocabulary import AMOUNT, YEN_PER_UNIT
 from deploy.inputs.values import (
@@ -70,7 +69,6 @@ def adapt_columns(columns: Sequence[Column], mapping: TableMapping) -> list[Colu
         ("value", mapping.values),
         ("unit", mapping.units),
         ("minus", mapping.minus),
-        ("ignore.format", mapping.ignored_formats),
     ):
         for name in names:
             if name not in known:
@@ -131,6 +129,7 @@ class AppliedMapping:
             for kind, rules in (("keep", mapping.keep), ("skip", mapping.skip))
             for heading, values in rules.items()
         ]
+        self._padded = self._find_padded_numbers()
         self.ignored = {
             at for each in mapping.ignored_columns for at in self._locate("ignore.column", each)
         }
@@ -203,21 +202,6 @@ class AppliedMapping:
             cells[AMOUNT.name] = type(text)(_convert_to_yen(text, self._factor))
         return cells
 
-    def translate_columns(self, values: Columns) -> dict[str, Sequence[str]]:
-        """Return the columns that are read or have a default, after `subtract` and `translate`."""
-        cells = {name: values[at] for name, at in self._found.items()}
-        for at in self.subtracted.values():
-            pairs = zip(cells.get(AMOUNT.name, repeat("")), values[at], strict=False)
-            cells[AMOUNT.name] = [
-                self._subtract(each, debit) if debit else each for each, debit in pairs
-            ]
-        translated = {*self._mapping.values, *self._mapping.units, *self._dated, *self._numbers}
-        for name in translated & cells.keys():
-            texts = {each: self.translate({name: each})[name] for each in set(cells[name])}
-            cells[name] = [texts[each] for each in cells[name]]
-        defaults = {name: [text] * len(values[0]) for name, text in self.translate({}).items()}
-        return {**defaults, **cells}
-
     def is_translated(self, cell: str, at: int) -> bool:
         """Whether a `value` rule says what the cell at a position means."""
         rules = self._mapping.values.items()
@@ -235,8 +219,37 @@ class AppliedMapping:
                 reason = reason or rule.reason
         return reason
 
+    def check_numbers(self, record: Record) -> None:
+        """Raise `InputError` if a rule misses a workbook's number only by leading zeros."""
+        for at, padded in self._padded.items():
+            cell = record.cells[at] if at < len(record.cells) else ""
+            if isinstance(cell, NumberCell) and cell in padded:
+                raise InputError(
+                    f"line {record.line}{record.origin}: {quote(self._headings[at])} stores the "
+                    f"number {cell}, but a rule names {quote(padded[cell])}; "
+                    f"if they are the same, write {cell} in the rule"
+                )
+
+    def _find_padded_numbers(self) -> dict[int, dict[str, str]]:
+        """Find the texts such as `007` that filters and `value` rules name without naming `7`.
+
+        They are keyed by their column's position, and then by the plain number.
+        """
+        named: defaultdict[int, set[str]] = defaultdict(set)
+        for rule in self._filters:
+            named[rule.position].update(rule.values)
+        for name in self._mapping.values.keys() & self._found.keys():
+            named[self._found[name]].update(self._mapping.values[name])
+        padded = {}
+        for at, texts in named.items():
+            numbers = {text.lstrip("0") or "0": text for text in sorted(texts) if text.isdigit()}
+            padded[at] = {number: text for number, text in numbers.items() if number not in texts}
+        return padded
+
     def skips_first_cell(self, cells: Sequence[str]) -> bool:
         """Whether a `skip` rule names a row's label, which no stray separator can have shifted."""
+        if not self._filters:
+            return False
         at = next((at for at, cell in enumerate(cells) if cell), 0)
         rules = (rule for rule in self._filters if rule.position == at and not rule.keeps)
         return at != self._found.get(AMOUNT.name) and any(e.leaves_out(cells[at]) for e in rules)
@@ -248,17 +261,6 @@ class AppliedMapping:
             for rule in self._filters
             if rule.position < len(cells) and rule.leaves_out(cells[rule.position])
         )
-
-    def find_filtered_rows(self, values: Columns) -> Iterator[int]:
-        """Yield the indexes of the rows that a filter would leave out."""
-        for rule in self._filters:
-            yield from find_rows(values[rule.position], rule.leaves_out)
-
-    def note_kept(self, values: Columns) -> None:
-        """Note the filters' values in data rows that are not passed to `reason_to_filter`."""
-        for rule in self._filters:
-            for cell in set(values[rule.position]):
-                rule.unmatched.pop(normalise(cell), None)
 
     def note_line(self, line: int) -> None:
         """Note that a row starts at `line`, so that an `ignore.line` rule for it is valid."""
@@ -288,12 +290,7 @@ class AppliedMapping:
         """Raise `InputError` if a rule's column is absent, or a named one has an unknown unit."""
         mapping = self._mapping
         translated = (name for name, each in mapping.values.items() if each.keys() != {""})
-        for name in (
-            *translated,
-            *mapping.units,
-            *mapping.compared,
-            *sorted(mapping.ignored_formats),
-        ):
+        for name in (*translated, *mapping.units, *mapping.compared):
             if name not in self._found:
                 raise InputError(
                     f"--map has a rule for {name}, but no such column is read; name it with "

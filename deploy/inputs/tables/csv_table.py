@@ -2,17 +2,16 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import cached_property
 from itertools import islice
-from operator import itemgetter
 from pathlib import Path
 from typing import Final, NoReturn
 
 from deploy.inputs.tables import totals
 from deploy.inputs.tables.applied_mapping import AppliedMapping, adapt_columns
-from deploy.inputs.tables.chunks import Chunk
 from deploy.inputs.tables.column_batch import Batcher, ColumnBatch, read_number
 from deploy.inputs.tables.declared_columns import Breach
 from deploy.inputs.tables.header import (
@@ -24,14 +23,14 @@ from deploy.inputs.tables.header import (
 )
 from deploy.inputs.tables.header import Column as Column
 from deploy.inputs.tables.mapping import NO_MAPPING, TableMapping, format_rule
-from deploy.inputs.tables.plain_rows import ChunkParser, PlainRows
 from deploy.inputs.tables.records import (
     ABOVE_HEADER,
     DITTO_MARKS,
     LOST_CHARACTER,
     BrokenCell,
-    CsvSource,
+    DateCell,
     MergedCell,
+    NumberCell,
     Record,
 )
 from deploy.inputs.tables.row import Row as Row
@@ -53,11 +52,10 @@ from deploy.inputs.tables.unruled_parts import FilledColumns, UnruledPartsError,
 from deploy.inputs.values import InputError, parse_signed_amount, quote
 
 _TIME_OF_DAY: Final = re.compile(r"\D*(\d\d?[:：時]|\d{5,6}$|1970\D)")
-_SPECIAL_CELLS: Final = frozenset({BrokenCell, MergedCell})
 
 
 class CsvTable:
-    """A CSV file or worksheet that can be iterated any number of times, in bounded memory.
+    """A CSV file or worksheet that can be iterated any number of times.
 
     `found` maps the names of the columns that the file has to their positions, and `units` to the
     unit that the file or a rule gives them. `unread` has the sheets that are not read. The
@@ -77,7 +75,9 @@ class CsvTable:
         kind: str = "",
     ) -> None:
         self.path, self.mapping = path, mapping
-        self._kind = kind
+        self._kind, self._has_rules = kind, bool(mapping)
+        self._colons: dict[str, int] = {}
+        """By column, 2 if a workbook's times have seconds, 1 for minutes, and 0 for dates."""
         self.on_filtered: Callable[[Row], None] = lambda row: None
         """Called with each row that a filter leaves out, as the file's totals may include it."""
         self.on_note: Callable[[Row], None] = lambda row: None
@@ -106,7 +106,7 @@ class CsvTable:
             self._stated = StatedUnits(self._columns, headings, self.units, mapping)
             self._stated.read_headings()
             self._notes = self._read_titles(finder.key_positions(self._header))
-            self._stated.read_first_row(self._find_first_cells())
+            self._stated.settle()
             self._stated.read_zones(self.scan_column)
         self._batcher = Batcher(len(self.headings), ())
         self._least = max((self.found[e.name] + 1 for e in self._columns if e.required), default=0)
@@ -132,11 +132,6 @@ class CsvTable:
 
     def rows_and_totals(self) -> Iterator[Row]:
         """Iterate, and also yield each total row and trailer in its place, with `skipped` set."""
-        parts: Iterator[Row | list[object]] = self.read(None)
-        return (each for each in parts if isinstance(each, Row))
-
-    def read[T](self, parse: ChunkParser[T] | None) -> Iterator[Row | list[T]]:
-        """Like `rows_and_totals`, but yield the results of `parse` for each run of plain rows."""
         self._rows = 0
         self._skipped.clear()
         self._warnings.clear()
@@ -157,17 +152,13 @@ class CsvTable:
             self.warn(line, note)
         splits = SplitNumbers(self.headings, self._positions(), self._scan_values, self.warn)
         with _reading(self.path):
-            for item in self._classify(self._is_final_sum, parse, self._accept):
-                if isinstance(item, list):
-                    yield item
-                    continue
-                record, labels, reason, doubt = item
+            for record, labels, reason in self._classify(self._is_final_sum):
                 if reason:
                     self._skipped[reason].add(record.line)
                     if reason in (TOTAL, TRAILER):
                         yield self._row(record, labels, reason)
                     elif reason in (COMMENT, ABOVE_HEADER, IGNORED_BY_RULE):
-                        self._stated.read_note(record._replace(skipped=""))
+                        self._stated.read_note(replace(record, skipped=""))
                         self.on_note(self._row(record, labels, reason))
                     continue
                 self._check_record(record)
@@ -178,8 +169,6 @@ class CsvTable:
                     self._skipped[reason].add(record.line)
                     self.on_filtered(row)
                     continue
-                if doubt:
-                    raise InputError(f"line {record.line}{record.origin}: {doubt}")
                 self._rows += 1
                 self._batcher.add(row.line, row.values, row.cells)
                 yield row
@@ -187,36 +176,39 @@ class CsvTable:
             self._batcher.flush()
             self._require_rules(unruled.filled)
 
-    def _accept(self, chunk: Chunk) -> None:
-        """Count plain rows as read."""
-        self._rows += len(chunk.lines)
-        self._batcher.add_chunk(chunk)
-
     def scan(self) -> Iterator[Row]:
         """Yield the data rows without validating them or disturbing an iteration in progress."""
-        return self._scan(None, lambda row: row)
+        with _reading(self.path):
+            for record, labels, reason in self._classify(self._is_final_sum):
+                if not (reason or self._rules.reason_to_filter(record)):
+                    yield self._row(record, labels)
 
     def scan_column(self, column: str) -> Iterator[str]:
         """Yield one cell of each row that `scan` yields."""
-        return self._scan(itemgetter(column), itemgetter(column))
+        return (row[column] for row in self.scan())
 
     def _scan_values(self) -> Iterator[Sequence[str]]:
-        return self._scan(lambda e: zip(*e.values, strict=True), lambda row: row.values)
+        return (row.values for row in self.scan())
 
-    def _scan[T](self, parse: ChunkParser[T] | None, convert: Callable[[Row], T]) -> Iterator[T]:
-        """Yield a result for each data row: from `parse` if it is plain, or else from `convert`."""
-        with _reading(self.path):
-            for item in self._classify(self._is_final_sum, parse):
-                if isinstance(item, list):
-                    yield from item
-                    continue
-                record, labels, reason, _ = item
-                if not (reason or self._rules.reason_to_filter(record)):
-                    yield convert(self._row(record, labels))
+    def complete_time(self, column: str, cell: str) -> str:
+        """Restore the midnight or seconds of 0 in a workbook's time, if its column has others."""
+        if not isinstance(cell, DateCell) or cell.count(":") == 2:
+            return cell
+        if column not in self._colons:
+            most = 0
+            for other in self.scan_column(column):
+                if isinstance(other, DateCell) and (most := max(most, other.count(":"))) == 2:
+                    break
+            self._colons[column] = most
+        if self._colons[column] == 0:
+            return cell
+        text = cell if ":" in cell else f"{cell} 00:00"
+        return DateCell(f"{text}:00" if self._colons[column] == 2 else text)
 
     def titles(self) -> Iterator[Row]:
         """Yield the lines above the header that no rule ignores. They have `values` only."""
-        for line, cells, *_ in self._source.head():
+        for record in self._source.head():
+            line, cells = record.line, record.cells
             if line < self._header.rows[0].line and line not in self.mapping.ignored_lines:
                 yield Row(self.path, line, {}, cells, totals.find_labels(cells), ABOVE_HEADER)
 
@@ -372,50 +364,17 @@ class CsvTable:
             notes += [(record.line, each) for each in self._stated.read_note(title)]
         return notes
 
-    def _find_first_cells(self) -> Mapping[str, str]:
-        """Return the cells of the first row that has a number other than 0, by column."""
-        numbers = [each.name for each in self._columns if each.numeric]
-        for record in self._source.head():
-            if record.line > max(self._header.record.line, self._units_line):
-                cells = {k: record.cells[at] for k, at in self.found.items() if record.cells[at:]}
-                if any(cells.get(name, "") not in ("", "0") for name in numbers):
-                    return cells
-        return {}
-
     def _positions(self) -> list[tuple[Column, int]]:
         return [(each, self.found[each.name]) for each in self._columns]
 
-    def _classify[T](
-        self,
-        is_final_sum: Callable[[Record], bool],
-        parse: ChunkParser[T] | None,
-        accept: Callable[[Chunk], None] = lambda chunk: None,
-    ) -> Iterator[tuple[Record, list[int], str, str] | list[T]]:
-        """Yield each record below the header with its labels, any reason to skip, and any doubt.
-
-        With `parse`, yield the plain rows of a CSV file as `PlainRows.read` does.
-        """
+    def _classify(
+        self, is_final_sum: Callable[[Record], bool]
+    ) -> Iterator[tuple[Record, list[int], str]]:
+        """Yield each record below the header with its labels, and any reason to skip it."""
         positions, ignored = self._positions(), self.mapping.ignored_lines
         kinds = RowKinds(self._header, positions, ignored, self._units_line, is_final_sum)
-        header_line = self._header.record.line
-        items: Iterator[Record | list[T]] = islice(self._source.records(header_line), 1, None)
-        if parse and isinstance(self._source, CsvSource):
-            plain = PlainRows(
-                source=self._source,
-                header_line=header_line,
-                width=len(self.headings),
-                positions=positions,
-                unnamed=range(self._most, len(self.headings)),
-                kinds=kinds,
-                rules=self._rules,
-            )
-            items = plain.read(parse, accept)
-        for record in items:
-            if isinstance(record, list):
-                yield record
-                continue
+        for record in islice(self._source.records(self._header.record.line), 1, None):
             self._rules.note_line(record.line)
-            doubt = "" if self.separator else self._stated.resolve(record.cells, positions)
             if labels := totals.find_labels(record.cells):
                 labels = [
                     at for at in labels if not self._rules.is_translated(record.cells[at], at)
@@ -423,7 +382,7 @@ class CsvTable:
             reason = kinds.find_reason_to_skip(record, labels)
             if self.mapping.totals and self.is_described_total(self._row(record, labels)):
                 reason = reason or TOTAL
-            yield record, labels, reason, doubt
+            yield record, labels, reason
 
     def _is_final_sum(self, record: Record) -> bool:
         """Whether a record is the last, and holds only numbers, with the sum of the rows above."""
@@ -439,24 +398,18 @@ class CsvTable:
         """The last row's line, and the sum of the rows before it if there are several."""
         at = next(at for column, at in self._positions() if column.numeric)
         line = rows = total = latest = 0
-
-        def list_amounts(chunk: Chunk) -> list[tuple[int, str]]:
-            return list(zip(chunk.lines, chunk.values[at], strict=True))
-
-        for item in self._classify(lambda record: False, list_amounts):
-            if not isinstance(item, list):
-                record, _, reason, _ = item
-                item = [] if reason else [(record.line, "".join(record.cells[at : at + 1]))]
-            for number, amount in item:
-                line, rows, total, latest = number, rows + 1, total + latest, 0
+        for record, _, reason in self._classify(lambda record: False):
+            if not reason:
+                line, rows, total, latest = record.line, rows + 1, total + latest, 0
                 with suppress(InputError):
-                    latest = parse_signed_amount(amount)
+                    latest = parse_signed_amount("".join(record.cells[at : at + 1]))
         return line, total if rows > 2 else None
 
     def _row(self, record: Record, labels: Sequence[int], skipped: str = "") -> Row:
         cells = record.cells
         named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
-        named = self._rules.translate(self._rules.subtract(named, cells))
+        if self._has_rules:
+            self._rules.translate(self._rules.subtract(named, cells))
         return Row(self.path, record.line, named, cells, labels, skipped, record.origin)
 
     def _check_record(self, record: Record) -> None:
@@ -481,22 +434,39 @@ class CsvTable:
             raise InputError(f"line {line}: expected {self._most} cells, not {len(cells)}; {hint}")
 
     def _check_worksheet_cells(self, record: Record) -> None:
-        """Raise `InputError` for a worksheet's error value, merged number or stray cell."""
+        """Raise `InputError` for a worksheet's stray cell, or a value that cannot be used."""
         cells = record.cells
         if any(cells[len(self.headings) :]):
             raise InputError(
                 f"line {record.line}{record.origin}: has a value to the right of the table; "
                 "give its column a heading, or delete it"
             )
-        if _SPECIAL_CELLS.isdisjoint(map(type, cells)):
-            return
+        self._rules.check_numbers(record)
         for column, at in self._positions():
             cell = cells[at] if at < len(cells) else ""
-            where = f"line {record.line}{record.origin}: {column.name}"
-            if isinstance(cell, BrokenCell):
-                raise InputError(f"{where}: the cell holds {cell}")
-            if isinstance(cell, MergedCell) and column.numeric:
-                raise InputError(f"{where}: a merged number may count once or twice; unmerge it")
+            if type(cell) is not str and (problem := _find_problem(column, cell)):
+                raise InputError(f"line {record.line}{record.origin}: {column.name}: {problem}")
+
+
+def _find_problem(column: Column, cell: str) -> str:
+    """Explain why a worksheet's cell cannot be used in its column; empty if it can."""
+    match cell:
+        case BrokenCell():
+            return f"the cell holds {cell}"
+        case MergedCell() if column.numeric:
+            return "a merged number may count once or twice; unmerge it"
+        case DateCell() if column.free_text or column.numeric:
+            return (
+                f"Excel has stored this as a date or time ({quote(cell)}); "
+                f"format the column as {'a number' if column.numeric else 'text'}, and check it"
+            )
+        case NumberCell() if column.needs_text:
+            return (
+                f"Excel has stored this id as a number ({quote(cell)}), which keeps no leading "
+                "zeros and only 15 digits; format the column as text and enter the ids again, or "
+                "save the sheet as CSV if it shows them correctly"
+            )
+    return ""
 
 
 def _refuse_breach(breach: Breach) -> NoReturn:

@@ -1,14 +1,15 @@
 """Splits a CSV file into records. `workbook` does the same for a worksheet."""
 
 import csv
-import io
 import itertools
+from _csv import Reader
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, TextIO
+from typing import Final, Protocol, TextIO
 
-from deploy.inputs.files import detect_encoding
+from deploy.inputs.files import decode
 from deploy.inputs.values import InputError
 
 HEADER_WITHIN_LINES: Final = 50
@@ -25,14 +26,13 @@ _ROW_IN_CELL: Final = (
 DITTO_MARKS: Final = frozenset({"〃", "々", "同上"})
 LOST_CHARACTER: Final = "\ufffd"
 
-_FIRST_BLOCK_CHARS: Final = 16
-_MAX_BLOCK_CHARS: Final = 32_768
 _TRIMMED: Final = "\ufeff\x1a"
 """Concatenated exports keep their BOMs, and DOS programs end a file with Ctrl-Z."""
 _SEPARATORS: Final = {",": "commas", "\t": "tabs", ";": "semicolons", "|": "bars"}
 
 
-class Record(NamedTuple):
+@dataclass(slots=True)
+class Record:
     """The cells that start at `line`, counted from 1. `warning` is a doubt about them.
 
     `origin` follows the line in a message, if the file numbers it differently. `skipped` is the
@@ -48,16 +48,6 @@ class Record(NamedTuple):
     may_hide_rows: bool = False
 
 
-class Batch(NamedTuple):
-    """Consecutive rows of a CSV file, before `clean_cells`.
-
-    `lines` has the line at which each row starts, and then the line after the last row.
-    """
-
-    lines: list[int]
-    rows: list[list[str]]
-
-
 class MergedCell(str):
     """The text of a merged cell, repeated in one of its later rows."""
 
@@ -66,22 +56,12 @@ class BrokenCell(str):
     """A cell without a value. Its text is the reason."""
 
 
-class FormattedCell(str):
-    """A cell's text with the zeros and words that its number format adds to the `stored` value.
+class NumberCell(str):
+    """A number in a workbook. If it was typed as an id, it has lost any leading zeros."""
 
-    `literal` has those words. `conversion` is what Excel has made of the typed text, if anything.
-    """
 
-    DATE: Final = "a date or time"
-
-    stored = literal = conversion = ""
-
-    @classmethod
-    def of(cls, shown: str, stored: str, literal: str = "", conversion: str = "") -> FormattedCell:
-        """Build a cell."""
-        cell = cls(shown)
-        cell.stored, cell.literal, cell.conversion = stored, literal, conversion
-        return cell
+class DateCell(str):
+    """A date, a time or both in a workbook, which does not store how exactly it was typed."""
 
 
 class Source(Protocol):
@@ -106,7 +86,7 @@ class CsvSource:
     def __init__(self, path: Path, encoding: str, separator: str, head: list[str]) -> None:
         self._path, self._encoding, self._head = path, encoding, head
         self.separator = separator
-        self.description = f"{encoding.upper().removesuffix('-SIG')} with {_SEPARATORS[separator]}"
+        self.description = f"{encoding} with {_SEPARATORS[separator]}"
 
     def head(self) -> Iterator[Record]:
         """Yields the file's first lines as records, which are candidates for the header row.
@@ -121,52 +101,31 @@ class CsvSource:
 
     def records(self, start: int) -> Iterator[Record]:
         """The records from line `start` on."""
-        for batch in self.batches(start):
-            for index in range(len(batch.rows)):
-                yield self.record_at(batch, index)
-
-    def batches(self, start: int) -> Iterator[Batch]:
-        """Yield the rows from line `start` on. The rows before an error are yielded first."""
         with self._path.open(encoding=self._encoding) as file:
-            source = _Lines(file)
-            lines = itertools.islice(source, start - 1, None)
-            reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
-            starts, rows = batch = Batch([start], [])
-            block_end = 0
+            reader = self._reader(itertools.islice(_read_lines(file), start - 1, None))
+            line = start
             try:
                 for cells in reader:
-                    rows.append(cells)
-                    starts.append(start + reader.line_num)
-                    if source.loaded != block_end:
-                        yield batch
-                        starts, rows = batch = Batch(starts[-1:], [])
-                        block_end = source.loaded
+                    following = start + reader.line_num
+                    yield self._record(line, cells, spans_lines=following > line + 1)
+                    line = following
             except csv.Error as problem:
-                yield batch
-                raise InputError(
-                    f"line {starts[-1]}: {problem}; check the row's quotes"
-                ) from problem
-            except InputError:
-                yield batch
-                raise
-            yield batch
+                raise InputError(f"line {line}: {problem}; check the row's quotes") from problem
 
-    def record_at(self, batch: Batch, index: int) -> Record:
-        """Return one row of a batch. Raises `InputError`."""
-        line, following = batch.lines[index : index + 2]
-        return self._record(line, batch.rows[index], spans_lines=following > line + 1)
-
-    def _reader(self, lines: Iterable[str]) -> Iterator[list[str]]:
+    def _reader(self, lines: Iterable[str]) -> Reader:
         return csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
 
     def _record(self, line: int, cells: list[str], *, spans_lines: bool = False) -> Record:
         """Builds a CSV record, with a warning if a quoted cell seems to contain another row."""
         if len(cells) > MAX_COLUMNS:
             raise InputError(f"line {line}: has more than {MAX_COLUMNS:,} columns")
-        warning = ""
-        if spans_lines and any(self._holds_row(each, len(cells)) for each in cells):
-            warning = _ROW_IN_CELL
-        return Record(line, clean_cells(cells), warning, may_hide_rows=bool(warning))
+        holds_row = spans_lines and any(self._holds_row(each, len(cells)) for each in cells)
+        cells = list(map(str.strip, cells))
+        if '="' in "".join(cells):
+            cells = list(map(_unwrap, cells))
+        if holds_row:
+            return Record(line, cells, _ROW_IN_CELL, may_hide_rows=True)
+        return Record(line, cells)
 
     def _holds_row(self, cell: str, width: int) -> bool:
         """Whether a multi-line CSV cell looks like it swallowed the next row (unclosed quote)."""
@@ -180,49 +139,22 @@ def csv_sources(path: Path) -> list[Source]:
 
     Raises `InputError` or `OSError`.
     """
-    with path.open("rb") as data:
-        encoding = detect_encoding(data)
+    # Only the encoding is kept, so that a pass over the rows does not hold the whole text.
+    encoding = decode(path.read_bytes())[1]
     with path.open(encoding=encoding) as file:
-        head = list(itertools.islice(_Lines(file), HEADER_WITHIN_LINES))
+        head = list(itertools.islice(_read_lines(file), HEADER_WITHIN_LINES))
     return [CsvSource(path, encoding, each, head) for each in _SEPARATORS]
 
 
-class _Lines:
-    """A file's lines without byte order marks. Iteration raises `InputError` at an overlong one.
-
-    They are read in blocks, and `loaded` counts those that have been read. The first blocks are
-    small, because readers learn a file's forms from its first rows.
-    """
-
-    def __init__(self, file: TextIO) -> None:
-        self._file = file
-        self.loaded = 0
-
-    def __iter__(self) -> Iterator[str]:
-        return itertools.chain.from_iterable(self._read_blocks())
-
-    def _read_blocks(self) -> Iterator[list[str]]:
-        """Yield the lines of each block. Only its last line can be longer than the block."""
-        size = _FIRST_BLOCK_CHARS
-        while text := self._file.read(size) + self._file.readline(MAX_LINE_CHARS + 1):
-            size = min(2 * size, _MAX_BLOCK_CHARS)
-            lines = io.StringIO(text).readlines()
-            self.loaded += len(lines)
-            is_overlong = len(lines[-1]) > MAX_LINE_CHARS
-            if not text.endswith("\n") or any(each in text for each in (*_TRIMMED, " \n")):
-                lines = [each.strip(_TRIMMED).rstrip(" \n") + "\n" for each in lines]
-            if is_overlong:
-                yield lines[:-1]
-                raise InputError(
-                    f"line {self.loaded}: is longer than {MAX_LINE_CHARS:,} characters"
-                )
-            yield lines
-
-
-def clean_cells(cells: Iterable[str]) -> list[str]:
-    """Remove the white space and any wrapper around each cell of a row or a column."""
-    stripped = list(map(str.strip, cells))
-    return list(map(_unwrap, stripped)) if "=" in "".join(stripped) else stripped
+def _read_lines(file: TextIO) -> Iterator[str]:
+    """Yield a file's lines without byte order marks. Raises `InputError` at an overlong one."""
+    for number in itertools.count(1):
+        line = file.readline(MAX_LINE_CHARS + 1)
+        if not line:
+            return
+        if len(line) > MAX_LINE_CHARS:
+            raise InputError(f"line {number}: is longer than {MAX_LINE_CHARS:,} characters")
+        yield line.strip(_TRIMMED).rstrip(" \n") + "\n"
 
 
 def _unwrap(cell: str) -> str:

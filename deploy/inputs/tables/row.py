@@ -4,19 +4,17 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from deploy.inputs.tables.mapping import advise_on_value, format_rule
-from deploy.inputs.tables.records import FormattedCell
+from deploy.inputs.tables.mapping import advise_on_value
 from deploy.inputs.values import (
     AmbiguousDateError,
     DecimalMarkError,
     InputError,
     UnknownValueError,
     UnknownZoneError,
-    quote,
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # a frozen one takes several times as long to build
 class Row:
     """A data row that starts at `line`, counted from 1. `cells` is keyed by `Column.name`.
 
@@ -40,13 +38,10 @@ class Row:
     def parse[T](self, column: str, parser: Callable[[str], T]) -> T:
         """Parse a cell. A `ValueError` becomes an `InputError` with file, line and column."""
         try:
-            return parser(self[column])
+            return parser(self.cells.get(column, ""))
         except ValueError as problem:
-            cell, hint = self[column], ""
-            if isinstance(cell, FormattedCell) and cell.literal:
-                rule = format_rule("ignore.format", column)
-                hint = f"; its number format adds {quote(cell.literal)}, which {rule} leaves out"
-            elif isinstance(problem, UnknownValueError):
+            hint = ""
+            if isinstance(problem, UnknownValueError):
                 hint = f"; {advise_on_value(column, problem.text, self.values)}"
             elif isinstance(problem, AmbiguousDateError):
                 hint = ", or pass --map dates=month-first or --map dates=day-first"
