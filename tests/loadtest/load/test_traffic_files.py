@@ -36,16 +36,27 @@ HEADER = "time,service,type,amount,id,original,card\n"
 READ_REPLAY = """
 import re, sys
 from pathlib import Path
+from deploy.inputs.tables import records, sources
 from loadtest.load.replay.script import Script
 from loadtest.load.timed_file import TimedFile
 
+def read_peak_kib():  # not ru_maxrss, which includes the parent's memory before exec
+    return int(re.search(r"VmHWM:\\s*(\\d+)", Path("/proc/self/status").read_text())[1])
+
+def csv_sources(path, find=records.csv_sources):  # it holds the whole file, and nothing else may
+    global decoding_kib
+    before_kib, found = read_peak_kib(), find(path)
+    decoding_kib = max(decoding_kib, read_peak_kib() - before_kib)
+    Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+    return found
+
+decoding_kib, sources.csv_sources = 0, csv_sources
 path, compiled = map(Path, sys.argv[1:])
 terminals, script = TimedFile.of_replay(path, 1, compiled).profile.terminals, Script(compiled)
 count = amount = 0
 for step in (s for number in range(terminals) for s in script.steps(number) if not s.setup):
     count, amount = count + 1, amount + step.amount
-# Not ru_maxrss, which includes the parent's memory before exec.
-print(re.search(r"VmHWM:\\s*(\\d+)", Path("/proc/self/status").read_text())[1], count, amount)
+print(read_peak_kib(), decoding_kib, count, amount)
 """
 
 
@@ -274,7 +285,9 @@ def test_every_command_that_reads_a_transaction_file_refuses_an_unread_column(
 
 
 @pytest.mark.soak
-def test_replay_of_a_million_rows_uses_at_most_20_percent_more_memory_than_100_000(tmp_path):
+def test_decoded_replay_of_a_million_rows_uses_at_most_20_percent_more_memory_than_100_000(
+    tmp_path,
+):
     def peak_kib(rows):
         path = tmp_path / f"{rows}.csv"
         with path.open("w", encoding="cp932") as file:
@@ -286,7 +299,9 @@ def test_replay_of_a_million_rows_uses_at_most_20_percent_more_memory_than_100_0
                 amount, original = ("▲80", n - 1) if n % 4 == 3 else ('"\\1,080"', "")
                 file.write(f"{time},店{n % 20_000},{service},{amount},{n},{original}\n")
         command = [sys.executable, "-c", READ_REPLAY, path, path.with_suffix(".sqlite")]
-        kib, steps, amount = map(int, subprocess.check_output(command, cwd=PROJECT).split())
+        output = subprocess.check_output(command, cwd=PROJECT)
+        kib, decoding_kib, steps, amount = map(int, output.split())
+        assert 0 < decoding_kib * 1024 <= 4 * path.stat().st_size + 2**24
         assert (steps, amount) == (rows, rows // 4 * (3 * 1080 + 80))
         return kib
 
