@@ -10,7 +10,7 @@ from deploy.packages import add_extra
 MODULES: Final = {
     "acquirers": ("iso8583",),
     "backup": ("obstore", "pyrage"),
-    "hosts": ("ansible",),
+    "hosts": ("ansible", "rattler"),
     "merchants": ("aiosmtpd", "aiosmtplib", "httpx"),
     "postgres": ("psycopg",),
     "review": ("numpy",),
