@@ -71,7 +71,7 @@ WRITERS = {
 READ_OPTIONS = {
     *("--assumptions", "--baseline", "--bundle", "--certificate", "--data", "--from", "--identity"),
     *("--map", "--merchants", "--mix", "--previous", "--rate-table", "--replay", "--results"),
-    *("--scenario", "--secrets", "--servers-from", "--system", "--to", "--topology", "--windows"),
+    *("--scenario", "--secrets", "--system", "--to", "--topology", "--windows"),
     "--scale-out",  # not a path
     "--scratch",  # only a new temporary folder is made in it
 }

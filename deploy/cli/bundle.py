@@ -5,12 +5,10 @@ import shutil
 import sysconfig
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import click
 
 from coordinator.runtime.installation import doc_path
-from deploy.cli import params
 from deploy.cli.identity import record_observed_id
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import (
@@ -24,29 +22,15 @@ from deploy.cli.service_commands import check_service_commands
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import fetch_status
 from deploy.hosts.bundle import read_bundle, write_bundle
-from deploy.hosts.package import OWN_PYTHON
 from deploy.hosts.upgrade import check_etcd_step, check_log_format, host_order
 from deploy.local import etcd
 from deploy.local.etcd_record import EtcdRecord
 from deploy.local.folder import Folder
 from deploy.local.line_record import LineRecordFile
-from deploy.local.tools.wheels import PYTHON_VERSIONS, check_python
 from deploy.topology import Topology
 from deploy.topology.acquirers import likely_mistakes
 
 _EXISTING_FOLDER = click.Path(path_type=Path, exists=True, file_okay=False)
-
-
-class PythonVersion(params.Choice):
-    """A tested Python version, or a later one with a warning."""
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        """Return the version, or fail with the list of the tested ones."""
-        try:
-            check_python(str(value), partial(click.echo, err=True))
-        except ClusterError:
-            return super().convert(value, param, ctx)
-        return str(value)
 
 
 @click.command()
@@ -60,27 +44,14 @@ class PythonVersion(params.Choice):
     help="A topology file with [[hosts]].",
 )
 @click.option(
-    "--python",
-    type=PythonVersion(PYTHON_VERSIONS),
-    default=OWN_PYTHON,
-    help="The hosts' Python version. Default: the one that runs this command.",
-)
-@click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
     default="bundle",
     show_default=True,
     help="A new directory, or an earlier bundle to update.",
 )
-@click.option(
-    "--servers-from",
-    type=_EXISTING_FOLDER,
-    help="Package the node and coordinator of this checkout, to roll back to release a6be0eb.",
-)
 @json_option
-def bundle(
-    topology: Topology, python: str, out: Path, servers_from: Path | None, as_json: bool
-) -> None:
+def bundle(topology: Topology, out: Path, as_json: bool) -> None:
     """Build a Debian package, each host's settings and keys, and Ansible playbooks.
 
     Contacts no host. The bundle contains private keys.
@@ -94,7 +65,7 @@ def bundle(
         # This binary goes to production, which is worth a search that a local cluster omits.
         etcd.update(report=partial(click.echo, err=True))
         binary = record.choose(must_fit=False)  # `upgrade plan` knows what the hosts run
-        built = write_bundle(topology, out, python, progress_printer(as_json), servers_from, binary)
+        built = write_bundle(topology, out, progress_printer(as_json), binary)
         record.save()
         if topology.etcd:
             click.echo(

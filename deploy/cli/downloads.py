@@ -18,7 +18,7 @@ from deploy.hosts import package
 from deploy.local import etcd
 from deploy.local.docker import engine, image
 from deploy.local.postgres import patroni, programs
-from deploy.local.tools import faketime, nft, spin
+from deploy.local.tools import faketime, nft, runtime, spin
 
 Report = Callable[[str], None]
 
@@ -126,20 +126,27 @@ DOWNLOADS: Final = (
         fetch=lambda report: spin.find(report=report),
     ),
     Download(
+        name="runtime",
+        content="Python and its C libraries, in `runtime.lock`",
+        needed_for="`bundle`, `compose`, `--on docker`",
+        source="conda-forge",
+        fetch=runtime.find,
+    ),
+    Download(
         name="bundle",
-        content="the locked libraries for hosts with this Python version",
+        content="the locked libraries for hosts, and `runtime`",
         needed_for="`bundle`",
-        source="pip's index",
-        fetch=lambda report: package.libraries(package.OWN_PYTHON, report),
+        source="pip's index; conda-forge",
+        fetch=package.libraries,
     ),
     Download(
         name="containers",
         content="`docker.io`, `containerd`, `runc`, `docker-compose` "
         "(Ubuntu: `docker-compose-v2`), `mmdebstrap`, "
-        "a base system with Python, and the locked libraries",
+        "a base system, the locked libraries, and `runtime`",
         needed_for="`docker`, `--on docker`",
-        source=f"{_APT_OR_LATER}; pip's index; for the base system, mmdebstrap's default mirror "
-        "or the registry of `KESSAI_BASE_IMAGE`",
+        source=f"{_APT_OR_LATER}; pip's index; conda-forge; "
+        "for the base system, mmdebstrap's default mirror or the registry of `KESSAI_BASE_IMAGE`",
         fetch=_fetch_containers,
         is_default=False,  # building the image needs root or a Docker engine
     ),

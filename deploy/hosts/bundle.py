@@ -94,9 +94,7 @@ def host_archives(topology: Topology) -> dict[str, bytes]:
 def write_bundle(
     topology: Topology,
     folder: Path,
-    python: str,
     report: Callable[[str], None],
-    servers_from: Path | None = None,
     etcd_binary: Path | None = None,
 ) -> Bundle:
     """Writes a host installation bundle to `folder`. Raises `ClusterError`, `CertificateError`."""
@@ -113,7 +111,7 @@ def write_bundle(
             own_files.require_replaceable(file, lambda _: True)  # the folder is a bundle
         folder.mkdir(parents=True, exist_ok=True)
         binary = etcd_binary or etcd.find(report=report)
-        built = package.build(folder / _PACKAGE, python, report, servers_from, binary)
+        built = package.build(folder / _PACKAGE, report, binary)
         packaged = EtcdBinary.at(binary)
         bundle = Bundle(topology.cluster, built.version, built.log_format, etcd=packaged)
         (folder / _INDEX).write_bytes(dump(bundle))

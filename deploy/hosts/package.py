@@ -1,30 +1,25 @@
-"""Builds the Debian package: Kessai, its libraries, a private etcd and the systemd units."""
+"""Builds the Debian package: Kessai, its Python and libraries, an etcd and the systemd units."""
 
-import compileall
 import fcntl
 import hashlib
 import re
 import shutil
-import sys
-import sysconfig
 import tempfile
 from collections.abc import Callable, Iterator
 from importlib import import_module, metadata
 from pathlib import Path
-from py_compile import PycInvalidationMode
 from typing import Final, NamedTuple
 
 from coordinator.runtime.installation import BUILD_FILE, DOCS, PACKAGED_DOCS
 from deploy.clusters import ClusterError
 from deploy.clusters.subprocesses import run_or_raise
 from deploy.local import etcd
-from deploy.local.tools import wheels
+from deploy.local.tools import runtime, runtime_lock, wheels
 from deploy.local.tools.tool import TOOLS
 from deploy.packages import with_dependencies
 from deploy.state import PROJECT
 from node.ledger.commands import newest_format
 
-OWN_PYTHON: Final = sysconfig.get_python_version()
 PARTIAL: Final = "kessai.part"
 """What an interrupted build may leave beside its target."""
 
@@ -32,7 +27,6 @@ _DEBIAN: Final = Path(__file__).with_name("debian")
 _CACHE: Final = TOOLS / "package-libraries"
 _HOME: Final = Path("usr/lib/kessai")
 _PACKAGES: Final = ("coordinator", "deploy", "kessai_client", "kessai_wire", "loadtest", "node")
-_SERVER_PACKAGES: Final = ("coordinator", "node", "proto/kessai_wire")
 # Every user of every host can read the package, and a topology that was edited in the source tree
 # has its keys and passwords beside it.
 _SOURCE_FILE: Final = re.compile(
@@ -61,8 +55,8 @@ Architecture: {architecture}
 Maintainer: Kessai
 Section: database
 Priority: optional
-Depends: python{python}, systemd (>= 247), libc6 (>= 2.34), libstdc++6, tzdata
-Recommends: iproute2, nftables, sudo
+Depends: systemd (>= 247), libc6 (>= 2.34), libgcc-s1, libstdc++6, tzdata
+Recommends: ca-certificates, iproute2, nftables, sudo
 Description: high-availability payment settlement cluster
  Settlement nodes, coordinators, etcd and the kessai command.
 """
@@ -75,45 +69,33 @@ class Package(NamedTuple):
     log_format: int
 
 
-def build(
-    target: Path,
-    python: str,
-    report: Callable[[str], None],
-    servers_from: Path | None = None,
-    etcd_binary: Path | None = None,
-) -> Package:
-    """Builds the Debian package at `target`, unless it is up to date. Raises `ClusterError`.
-
-    `servers_from` is a checkout of another release, whose node and coordinator the units then run.
-    """
+def build(target: Path, report: Callable[[str], None], etcd_binary: Path | None = None) -> Package:
+    """Builds the Debian package at `target`, unless it is up to date. Raises `ClusterError`."""
     architecture = _run("dpkg", "--print-architecture")
-    files, log_format = dict(_own_files()), newest_format()
-    if servers_from is not None:
-        log_format = _log_format_of(servers_from)
-        for name in _SERVER_PACKAGES:
-            files.update(
-                _source_files_below(servers_from / name, _HOME / "servers" / Path(name).name)
-            )
+    files = dict(_own_files())  # with the lock files, so the digest covers Python and libraries
     files[_HOME / "bin/etcd"] = server = etcd_binary or etcd.find(report=report)
     if server.with_name("etcdutl").exists():  # for `site switch --last-site`
         files[_HOME / "bin/etcdutl"] = server.with_name("etcdutl")
+    python = runtime_lock.read_python_version()
     version = f"{metadata.version('kessai')}+py{python}.{_content_digest(files)}"
     if _version_of(target) != version:
-        cached = libraries(python, report)
+        interpreter, cached = runtime.find(report), libraries(report)
         report(f"building kessai {version} for {architecture}")
         with tempfile.TemporaryDirectory(prefix=".", dir=_CACHE) as work:
             root, built = Path(work, "root"), Path(work, target.name)
-            _stage_package_tree(root, files, python)
+            _stage_package_tree(root, files)
+            runtime.compile_bytecode(interpreter, root)
+            runtime.copy(interpreter, root)
             (root / _HOME / "python" / BUILD_FILE).write_text(f"{version}\n")
             # No hard links: tar fails if a concurrent build links a file while it is being read.
             shutil.copytree(cached, root / _HOME / "python", dirs_exist_ok=True)
-            control = _CONTROL.format(version=version, architecture=architecture, python=python)
+            control = _CONTROL.format(version=version, architecture=architecture)
             (root / "DEBIAN/control").write_text(control)
             _run("chmod", "-R", "u=rwX,go=rX,a-s", root)
             (root / "etc/sudoers.d/kessai-drill").chmod(0o440)
             _run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z3", "--build", root, built)
             Path(shutil.move(built, target.with_name(PARTIAL))).replace(target)
-    return Package(version, log_format)
+    return Package(version, newest_format())
 
 
 def library_names() -> set[str]:
@@ -121,28 +103,26 @@ def library_names() -> set[str]:
     return with_dependencies(
         each
         for each in metadata.requires("kessai") or ()
-        if not re.search(r"extra == .(dev|hosts).", each)
+        if not re.search(r"extra == .(dev|hosts|runtime).", each)
     )
 
 
-def libraries(python: str, report: Callable[[str], None]) -> Path:
+def libraries(report: Callable[[str], None]) -> Path:
     """Returns a cached directory of Kessai's pinned dependencies, downloading them if needed.
 
     Raises `ClusterError`.
     """
-    pinned = wheels.requirements(library_names(), python)
-    folder = _CACHE / hashlib.sha256(f"{python} {OWN_PYTHON} {pinned}".encode()).hexdigest()[:12]
+    interpreter, pinned = runtime.find(report), wheels.requirements(library_names())
+    folder = _CACHE / hashlib.sha256(f"{runtime.digest()} {pinned}".encode()).hexdigest()[:12]
     _CACHE.mkdir(parents=True, exist_ok=True)
     with (_CACHE / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():
-            report(f"downloading the libraries for Python {python}")
+            report("downloading the libraries for hosts")
             with tempfile.TemporaryDirectory(prefix=".", dir=_CACHE) as work:
                 staged = Path(work, _HOME, "python")
-                wheels.install(pinned, python, staged, "--no-compile")
-                for unused in [staged / "bin", *staged.rglob("tests")]:
-                    shutil.rmtree(unused, ignore_errors=True)
-                _compile(Path(work), python)
+                wheels.install(pinned, staged)
+                runtime.compile_bytecode(interpreter, Path(work))
                 staged.rename(folder)
     return folder
 
@@ -171,8 +151,8 @@ def _source_files_below(source: Path, target: Path) -> Iterator[tuple[Path, Path
             yield target / file.relative_to(source), file
 
 
-def _stage_package_tree(root: Path, files: dict[Path, Path], python: str) -> None:
-    """Writes the Debian package's files and launchers below `root`, and compiles the Python."""
+def _stage_package_tree(root: Path, files: dict[Path, Path]) -> None:
+    """Writes the Debian package's files and launchers below `root`."""
     release = metadata.version("kessai")
     contents = {str(path): source.read_bytes() for path, source in files.items()}
     contents |= {path: _LAUNCHER.format(module=name).encode() for path, name in _PROGRAMS.items()}
@@ -185,18 +165,8 @@ def _stage_package_tree(root: Path, files: dict[Path, Path], python: str) -> Non
         (root / path).write_bytes(content)
         if content.startswith((b"#!", b"\x7fELF")):
             (root / path).chmod(0o755)
-    (root / _HOME / "bin/python").symlink_to(f"/usr/bin/python{python}")
-    _compile(root, python)
-
-
-def _compile(root: Path, python: str) -> None:
-    """Compiles the package's Python files to bytecode.
-
-    The units cannot write bytecode. For another Python version, postinst compiles it.
-    """
-    if python == OWN_PYTHON:
-        mode = PycInvalidationMode.CHECKED_HASH
-        compileall.compile_dir(root, ddir="/", quiet=2, invalidation_mode=mode)
+    python = runtime.HOME / runtime.PYTHON
+    (root / _HOME / "bin/python").symlink_to(python.relative_to(_HOME / "bin", walk_up=True))
 
 
 def _content_digest(files: dict[Path, Path]) -> str:
@@ -215,19 +185,8 @@ def _version_of(package: Path) -> str:
         return ""
 
 
-def _log_format_of(checkout: Path) -> int:
-    """Returns the newest log format number that the release in `checkout` supports."""
-    if not (checkout / "proto/kessai_wire/control_pb2.py").exists():
-        raise ClusterError(
-            f"{checkout} is not an installed checkout of release a6be0eb or later: "
-            "run `./kessai --help` in it once"
-        )
-    script = "from node.ledger.commands import newest_format; print(newest_format())"
-    return int(_run(sys.executable, "-EBc", script, cwd=checkout))
-
-
-def _run(*command: str | Path, cwd: Path | None = None) -> str:
+def _run(*command: str | Path) -> str:
     """Runs a build tool and returns its output. Raises `ClusterError`."""
     if not shutil.which(command[0]):
         raise ClusterError(f"building the package needs {command[0]}, which is not installed")
-    return run_or_raise(command, f"{command[0]} failed", cwd=cwd).strip()
+    return run_or_raise(command, f"{command[0]} failed").strip()

@@ -41,7 +41,7 @@
           ansible.builtin.command: apt-get update --error-on=any
           changed_when: false
 
-        # This never removes a package, so Kessai and its Python stay.
+        # This never removes a package, so Kessai stays.
         - name: Install the updates
           ansible.builtin.command: >-
             apt-get upgrade --yes --with-new-pkgs

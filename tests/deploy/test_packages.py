@@ -12,8 +12,6 @@ import pip
 import pytest
 
 from deploy import packages
-from deploy.clusters import ClusterError
-from deploy.local.tools.wheels import PYTHON_VERSIONS, check_python, requirements
 from deploy.state import PROJECT
 
 SETTINGS = """
@@ -107,18 +105,3 @@ def test_first_installation_has_no_extra_and_all_has_the_whole_lock_file():
 def test_unknown_extra_is_refused_with_the_choices():
     with pytest.raises(packages.InstallError, match=r"'reveiw'.* review"):
         packages.select(["reveiw"])
-
-
-@pytest.mark.parametrize("python", [*PYTHON_VERSIONS, "3.16"])
-def test_each_python_has_one_ansible_and_only_an_untested_one_warns(python):
-    (pin,) = requirements({"ansible-core"}, python).splitlines()
-    assert pin.startswith("ansible-core==2.19.") == (python == "3.11")
-    warnings = []
-    check_python(python, warnings.append)
-    assert len(warnings) == (python == "3.16")
-
-
-@pytest.mark.parametrize("python", ["3.9", "3.10", "2.7", "3.14.1", "315", ""])
-def test_old_or_malformed_python_version_is_refused(python):
-    with pytest.raises(ClusterError, match=r"3\.11 or later"):
-        check_python(python, print)

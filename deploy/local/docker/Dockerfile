@@ -2,8 +2,7 @@
 ARG BASE
 FROM ${BASE}
 COPY usr /usr
-# Containers may not write: without this each start would compile every module again.
-RUN ["python3", "-m", "compileall", "-q", "/usr/lib/kessai"]
+ENV PATH=/usr/lib/kessai/runtime/bin:$PATH
 ENV PYTHONPATH=/usr/lib/kessai PYTHONUNBUFFERED=1
 USER 65534
 ENTRYPOINT []

@@ -18,7 +18,7 @@ from deploy.clusters.subprocesses import run_or_raise
 from deploy.download_policy import REFUSAL, is_offline, without_credentials
 from deploy.local import etcd
 from deploy.local.docker.engine import FOLDER
-from deploy.local.tools import wheels
+from deploy.local.tools import runtime, wheels
 from deploy.local.tools.apt import AptFailed, release
 from deploy.local.tools.tool import Tool
 from deploy.state import PROJECT
@@ -32,9 +32,11 @@ PACKAGES: Final = frozenset(
 """The packages in deploy/requirements.lock that nodes and coordinators need."""
 
 BASE_IMAGE: Final = "KESSAI_BASE_IMAGE"
-"""Names an image with glibc and a supported `python3`, to use instead of bootstrapping one."""
+"""Names an image to build on, instead of bootstrapping one."""
 
-_BASE_ADVICE: Final = f"set {BASE_IMAGE} to an image with glibc and Python 3.11 to 3.15"
+_BASE_ADVICE: Final = (
+    f"set {BASE_IMAGE} to an image with a shell, glibc 2.34 or later and libstdc++"
+)
 _OURS: Final = ("node", "coordinator", "kessai_wire")
 
 _mmdebstrap: Final = Tool(
@@ -55,19 +57,12 @@ def build(client: docker.DockerClient, report: Callable[[str], None]) -> str:
         if is_offline():
             raise ClusterError(f"{name} cannot be built: {REFUSAL}") from None
         report(f"building {name}")
+    interpreter = runtime.find(report)
     FOLDER.mkdir(parents=True, exist_ok=True)
     try:
         base = os.environ.get(BASE_IMAGE) or _bootstrap_base_image(client, report)
-        probe = ["python3", "-c", "import sys; print('%d.%d' % sys.version_info[:2])"]
-        # The engine's default log driver may be one that cannot be read back.
-        output = client.containers.run(base, probe, remove=True, log_config={"type": "json-file"})
-        version = output.decode().strip()
-        try:
-            wheels.check_python(version, report)
-        except ClusterError as problem:
-            raise ClusterError(f"{base} has Python {version}: {_BASE_ADVICE}") from problem
         with tempfile.TemporaryDirectory(dir=FOLDER) as work:
-            _populate_build_context(Path(work), version, binary)
+            _populate_build_context(Path(work), interpreter, binary)
             client.images.build(path=work, tag=name, buildargs={"BASE": base}, forcerm=True)
     except DockerException as problem:
         reason = without_credentials(str(problem))
@@ -88,15 +83,17 @@ def _distribution_codename() -> str:
         raise ClusterError(f"cannot build a base image: {problem}; {_BASE_ADVICE}") from problem
 
 
-def _populate_build_context(context: Path, python: str, etcd: Path) -> None:
+def _populate_build_context(context: Path, interpreter: Path, etcd: Path) -> None:
     """Copies the files that the Docker image needs into its build context."""
     library = context / "usr" / "lib" / "kessai"
-    wheels.install(wheels.requirements(PACKAGES, python), python, library)
+    wheels.install(wheels.requirements(PACKAGES), library)
     for package in _packages():
         shutil.copytree(
             package, library / package.name, ignore=shutil.ignore_patterns("__pycache__")
         )
     (library / BUILD_FILE).write_text(build_version())  # copied packages have no metadata
+    runtime.compile_bytecode(interpreter, context)
+    runtime.copy(interpreter, context)
     binary = context / "usr" / "bin" / "etcd"
     binary.parent.mkdir(parents=True)
     shutil.copy(etcd, binary)
@@ -109,6 +106,7 @@ def _digest(etcd: Path) -> str:
         f"{os.environ.get(BASE_IMAGE) or _distribution_codename()} {etcd}\n".encode()
     )
     found.update(build_version().encode())
+    found.update(runtime.digest().encode())
     files = [Path(__file__).with_name("Dockerfile"), PROJECT / "deploy" / "requirements.lock"]
     for file in files:
         found.update(file.read_bytes())
@@ -119,7 +117,7 @@ def _digest(etcd: Path) -> str:
 
 
 def _bootstrap_base_image(client: docker.DockerClient, report: Callable[[str], None]) -> str:
-    """Builds a minimal Docker base image with Python from apt packages."""
+    """Builds a minimal Docker base image from apt packages."""
     suite = _distribution_codename()
     name = f"kessai-debian:{suite}"
     try:
@@ -129,7 +127,7 @@ def _bootstrap_base_image(client: docker.DockerClient, report: Callable[[str], N
         report(f"building a base image from {suite}'s packages")
     with tempfile.TemporaryDirectory(dir=FOLDER) as work:
         archive = Path(work) / "base.tar"
-        make = [str(_mmdebstrap(report=report)), "--variant=minbase", "--include=python3", suite]
+        make = [str(_mmdebstrap(report=report)), "--variant=minbase", suite]
         run_or_raise(
             [*make, archive],
             lambda reason: ClusterError(

@@ -99,7 +99,7 @@ def test_offline_setting_stops_pip(tmp_path, monkeypatch):
     with pytest.raises(ToolMissing, match="KESSAI_OFFLINE"):
         patroni.find(tools=tmp_path)
     with pytest.raises(ClusterError, match="KESSAI_OFFLINE"):
-        wheels.install(wheels.requirements({"click"}, "3.11"), "3.11", tmp_path)
+        wheels.install(wheels.requirements({"click"}), tmp_path)
 
 
 @pytest.mark.soak(ci=True)
@@ -115,7 +115,7 @@ def test_error_of_pip_holds_no_credential(variable, tmp_path, monkeypatch):
         monkeypatch.setenv("PIP_INDEX_URL", f"http://{address}/secret-path/simple")
         monkeypatch.setenv(variable, f"http://ci:secret-word@{address}/secret-path/simple")
         with pytest.raises(ClusterError, match="refused") as failure:
-            wheels.install(wheels.requirements({"click"}, "3.11"), "3.11", tmp_path)
+            wheels.install(wheels.requirements({"click"}), tmp_path)
     assert "secret" not in str(failure.value)
 
 

@@ -17,7 +17,9 @@ PROGRAMS = {
     "ssh": "openssh-client",
     "systemd-nspawn": "systemd-container",
 }
-PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,python3,sudo,nftables,iproute2,tzdata"
+PACKAGES = (
+    "systemd,systemd-sysv,dbus,openssh-server,python3,sudo,nftables,iproute2,tzdata,ca-certificates"
+)
 SETUP = """
 useradd --create-home --no-user-group --password '*' admin
 echo 'admin ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/admin

@@ -88,13 +88,9 @@ class Lab:
 
     def __enter__(self) -> Lab:
         image = root_image()
-        assert (image / f"usr/bin/python{package.OWN_PYTHON}").exists(), (
-            "the tests build packages for their own Python, which the test hosts lack; "
-            "run them with KESSAI_PYTHON=/usr/bin/python3"
-        )
         etcd.find()  # nothing can be downloaded from inside
         etcd.admin_tool("etcdctl").find()
-        package.libraries(package.OWN_PYTHON, print)
+        package.libraries(print)
         add_extra("hosts")
         self._write_configuration()
         script = [Path(__file__).with_name("lab.sh"), image, self.private, STATE, *self.addresses]

@@ -161,7 +161,7 @@ def test_truncated_host_configuration_archive_is_refused(staging):
 def test_bundle_is_not_written_into_an_existing_non_bundle_directory(staging, tmp_path):
     archives(staging())
     with pytest.raises(ClusterError, match="is not a bundle"):
-        write_bundle(staging(), tmp_path, package.OWN_PYTHON, print)
+        write_bundle(staging(), tmp_path, print)
 
 
 @pytest.mark.soak(ci=True)
@@ -172,7 +172,7 @@ def test_installation_bundle_can_be_rewritten_after_an_interrupted_write(
     (tmp_path / "out").mkdir()
     (tmp_path / "out/kessai.part").touch()
     monkeypatch.setattr(package, "build", lambda *_: package.Package("1", 4))
-    assert write_bundle(staging(), tmp_path / "out", package.OWN_PYTHON, print).version == "1"
+    assert write_bundle(staging(), tmp_path / "out", print).version == "1"
 
 
 def test_keys_beside_a_topology_in_the_source_tree_stay_out_of_the_package(staging, tmp_path):
@@ -196,12 +196,11 @@ def test_host_manifest_in_format_1_is_read_and_a_newer_format_is_refused():
         Manifest.decode(stored.replace(b'"format": 1', b'"format": 2'))
 
 
-@pytest.mark.parametrize("python", wheels.PYTHON_VERSIONS)
-def test_debian_package_pins_each_runtime_library_once(python):
+def test_debian_package_pins_each_runtime_library_once():
     names = package.library_names()
     assert {"grpcio", "gevent", "numpy", "psycopg-binary", "pyrage", "httpx", "pyiso8583"} <= names
-    assert names.isdisjoint({"ansible-core", "mypy", "grpcio-tools"})
-    pinned = re.findall(r"^(\S+)==\S+ --hash", wheels.requirements(names, python), re.MULTILINE)
+    assert names.isdisjoint({"ansible-core", "mypy", "grpcio-tools", "py-rattler"})
+    pinned = re.findall(r"^(\S+)==.*\n +--hash", wheels.requirements(names), re.MULTILINE)
     assert sorted(pinned) == sorted(names)
 
 

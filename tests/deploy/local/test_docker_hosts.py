@@ -40,9 +40,11 @@ def test_docker_image_builds_from_an_installed_wheel_with_the_protobuf_stubs(
     monkeypatch.setattr(image, "PROJECT", tmp_path)
     monkeypatch.setattr(image, "FOLDER", tmp_path / "state" / "docker")
     monkeypatch.setattr("sys.executable", "true")  # instead of pip
+    (tmp_path / "runtime/bin").mkdir(parents=True)
+    (tmp_path / "runtime" / image.runtime.PYTHON).symlink_to(shutil.which("true"))
+    monkeypatch.setattr(image.runtime, "find", lambda _: tmp_path / "runtime")
     monkeypatch.setenv(image.BASE_IMAGE, "mine:1")
     client.images.get.side_effect = ImageNotFound("none yet")
-    client.containers.run.return_value = b"3.12\n"
     stubs = []
     client.images.build.side_effect = lambda path, **_: stubs.extend(
         Path(path).glob("usr/lib/kessai/kessai_wire/*_pb2.py")
