@@ -1,4 +1,4 @@
-"""patch.yml, and the runbook's path to another Debian release, on hosts under load."""
+"""patch.yml, and the runbook's repair of a host that lost the package, on hosts under load."""
 
 import re
 
