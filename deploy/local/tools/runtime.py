@@ -40,6 +40,8 @@ _UNUSED: Final = (
     *("lib/python*/test", "lib/python*/lib-dynload/_test*"),
     "lib/python*/**/__pycache__",  # compiled for conda-forge's own build folder
 )
+# compileall prints its errors to standard output, where `run_or_raise` does not look.
+_COMPILER: Final = "import compileall, sys; sys.stdout = sys.stderr; exit(not compileall.main())"
 _PROGRAMS: Final = ("openssl", "python3", PYTHON.name)
 _HOST_FILES: Final = {
     # The host's administrator decides which CAs are trusted, and updates the time zones.
@@ -96,7 +98,7 @@ def compile_bytecode(runtime: Path, root: Path) -> None:
     """
     options = ["-q", "--invalidation-mode=checked-hash", "-s", str(root), "-p", "/"]
     # -B: what the compiler itself imports would be saved with this machine's paths.
-    command = [str(runtime / PYTHON), "-IB", "-m", "compileall", *options, str(root)]
+    command = [str(runtime / PYTHON), "-IB", "-c", _COMPILER, *options, str(root)]
     run_or_raise(command, f"cannot compile the modules with {runtime / PYTHON}")
 
 

@@ -210,6 +210,21 @@ def test_mirror_with_a_private_ca_is_refused_until_the_user_trusts_it(
         assert runtime.find(print, tools).exists()
 
 
+def test_bytecode_names_the_installed_path_and_a_broken_module_is_named(tmp_path):
+    (tmp_path / "runtime/bin").mkdir(parents=True)
+    (tmp_path / "runtime" / runtime.PYTHON).symlink_to(sys.executable)
+    code = tmp_path / "root/usr/lib"
+    code.mkdir(parents=True)
+    (code / "good.py").write_text("x = 1")
+    runtime.compile_bytecode(tmp_path / "runtime", tmp_path / "root")
+    (bytecode,) = code.glob("__pycache__/*")
+    assert b"/usr/lib/good.py" in bytecode.read_bytes()
+    assert bytes(tmp_path) not in bytecode.read_bytes()
+    (code / "bad.py").write_text("x = (")
+    with pytest.raises(ClusterError, match=r"bad\.py"):
+        runtime.compile_bytecode(tmp_path / "runtime", tmp_path / "root")
+
+
 @pytest.mark.parametrize("machine", runtime_lock.SUBDIRS)
 def test_lock_pins_python_and_openssl_for_each_architecture(machine, monkeypatch):
     monkeypatch.setattr(platform, "machine", lambda: machine)
