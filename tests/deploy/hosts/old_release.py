@@ -1,33 +1,26 @@
-"""The node, coordinator and file generators of release a6be0eb."""
+"""A checkout of release 0.9.0, whose package runs on the hosts' own Python."""
 
+import os
 import subprocess
-import sys
 from pathlib import Path
 
-from tests.compatibility import releases
+from deploy.local import etcd
+from deploy.state import PROJECT
 
-_GENERATE = """
-import sys, msgspec
-from pathlib import Path
-from coordinator.settings import dump
-from deploy import certificates, topology
-
-file = Path(sys.argv[1])
-loaded = topology.load(file)
-certificates.create(file.with_name("certificates"), loaded)
-for name in (node.name for node in loaded.nodes):
-    installed = msgspec.structs.replace(loaded, tls=f"/etc/kessai/{name}/certificates")
-    settings = installed.settings(name, Path("/var/lib/kessai", name))
-    file.with_name(f"{name}.json").write_bytes(dump(settings))
-"""
+COMMIT = "2a4a3e1"
 
 
-def generate_files(folder: Path, topology_text: str) -> Path:
-    """Has the release write `certificates` and NODE.json into `folder`. Returns its checkout."""
-    checkout, file = folder / "a6be0eb", folder / "a6be0eb.toml"
-    checkout.mkdir()
-    file.write_text(topology_text)
-    archive = releases.FOLDER / "a6be0eb/servers.tar.xz"
-    subprocess.run(["tar", "xf", archive], cwd=checkout, check=True)
-    subprocess.run([sys.executable, "-Ec", _GENERATE, file], cwd=checkout, check=True)
-    return checkout
+def check_out(folder: Path) -> Path:
+    """Install the release in a new folder, with all that its `bundle` needs. Needs a network."""
+    folder.mkdir()
+    archive = subprocess.check_output(["git", "archive", COMMIT], cwd=PROJECT)
+    subprocess.run(["tar", "x"], input=archive, cwd=folder, check=True)
+    variables = {"KESSAI_PYTHON": "/usr/bin/python3", "KESSAI_EXTRAS": "hosts"}
+    command = ["./kessai", "up", "--download-only", "bundle"]
+    subprocess.run(command, cwd=folder, env=os.environ | variables, check=True)
+    return folder
+
+
+def kessai_command(checkout: Path) -> list[object]:
+    """The release's `kessai`, with the etcd that this checkout packages."""
+    return ["env", f"KESSAI_ETCD={etcd.find()}", checkout / ".venv/bin/kessai"]
