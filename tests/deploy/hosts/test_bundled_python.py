@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.local.tools import runtime_lock
 from deploy.state import PROJECT
 from deploy.tls import authority

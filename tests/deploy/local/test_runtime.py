@@ -16,7 +16,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from coordinator.tls.connections import Role
+from coordinator.tls.names import Role
 from deploy.clusters import ClusterError
 from deploy.hosts import package
 from deploy.local.docker import image
