@@ -14,6 +14,7 @@ from deploy.inputs.tables.csv_table import Column, CsvTable
 from deploy.inputs.tables.mapping import read_mapping
 from deploy.inputs.values import InputError
 from deploy.reconciliation.daily_file import DailyFile
+from kessai_wire.values import JST
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.replay.rows import ReplayFile
 from tests.deploy.inputs.unread import ignoring_the_rest
@@ -224,6 +225,17 @@ def test_midnight_in_a_daily_file_is_exact_if_another_row_has_a_time(save, hour,
         header=["rrn", "type", "amount", "processed_at"],
     )
     assert [row.resolution_ms for row, _ in DailyFile(path)] == [resolution_ms] * 2
+
+
+def test_daily_file_keeps_a_morning_time_that_is_stored_as_the_number_hhmm(save):
+    path = save(
+        ["00000004A001", "SALE", 5, date(2026, 5, 1), 5],
+        ["00000004B001", "SALE", 5, date(2026, 5, 1), 901],
+        ["00000004C001", "SALE", 5, date(2026, 5, 1), 1230],
+        header=["rrn", "type", "amount", "処理日", "処理時刻"],
+    )
+    times = [datetime.fromtimestamp(row.processed_ms / 1000, JST) for row, _ in DailyFile(path)]
+    assert [each.time() for each in times] == [time(0, 5), time(9, 1), time(12, 30)]
 
 
 def test_replay_with_only_dates_is_refused(save):
