@@ -238,6 +238,18 @@ def test_daily_file_keeps_a_morning_time_that_is_stored_as_the_number_hhmm(save)
     assert [each.time() for each in times] == [time(0, 5), time(9, 1), time(12, 30)]
 
 
+@pytest.mark.parametrize("hour", [0, 9])
+def test_merged_time_in_a_daily_file_is_as_exact_in_its_later_rows(save, hour):
+    path = save(
+        ["00000004A001", "SALE", 5, datetime(2026, 5, 1, hour)],
+        ["00000004B001", "SALE", 5],
+        ["00000004C001", "SALE", 5, datetime(2026, 5, 1, 10, 0, 1)],
+        header=["rrn", "type", "amount", "processed_at"],
+        edit=lambda sheet: sheet.merge_cells("D2:D3"),
+    )
+    assert [row.resolution_ms for row, _ in DailyFile(path)] == [1000, 1000, 1000]
+
+
 def test_replay_with_only_dates_is_refused(save):
     with pytest.raises(InputError, match="line 2: time: expected a time"):
         list(ReplayFile(save([date(2026, 5, 1), 5], header=["time", "amount"])))
