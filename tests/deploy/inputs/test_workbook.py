@@ -250,6 +250,12 @@ def test_merged_time_in_a_daily_file_is_as_exact_in_its_later_rows(save, hour):
     assert [row.resolution_ms for row, _ in DailyFile(path)] == [1000, 1000, 1000]
 
 
+def test_refusal_of_elapsed_times_in_whole_minutes_has_advice_that_works_in_a_workbook(save):
+    path = save([time(0, 0), 5], [time(0, 5), 5], header=["elapsed", "amount"])
+    with pytest.raises(InputError, match="write seconds, such as 30, or save the sheet as CSV"):
+        list(ReplayFile(path))
+
+
 def test_replay_with_only_dates_is_refused(save):
     with pytest.raises(InputError, match="line 2: time: expected a time"):
         list(ReplayFile(save([date(2026, 5, 1), 5], header=["time", "amount"])))
