@@ -302,6 +302,11 @@ def test_workbook_past_the_limit_on_its_decompressed_size_is_refused(save, monke
         read(patch(path, b"<fonts", b" " * 100_000 + b"<fonts", "xl/styles.xml"))
 
 
+def test_far_empty_cell_with_an_end_tag_does_not_count_against_the_limit(save):
+    far = b'<row r="1048576"><c r="Z1048576" s="0"></c></row></sheetData>'
+    assert read(patch(save(["a", 1]), b"</sheetData>", far)) == [("a", "1")]
+
+
 @pytest.mark.parametrize("cell", ["XFD5000", "Z1048576"])
 def test_one_far_value_counts_against_the_limit_but_a_far_style_does_not(save, cell):
     with pytest.raises(InputError, match=f"when decompressed; .* {cell}"):
