@@ -267,9 +267,15 @@ class DailyFile:
             )
 
     @cached_property
-    def _has_compact_seconds(self) -> bool:
-        """Whether the times of day are HHMMSS, of which a spreadsheet drops the leading zeros."""
-        return any(re.fullmatch(r"\d{5,6}", e) for e in self.table.scan_column("processed_time"))
+    def _compact_width(self) -> int:
+        """6 if the times of day are HHMMSS, 4 if HHMM, else 0. A spreadsheet drops their zeros."""
+        width = 0
+        for text in self.table.scan_column("processed_time"):
+            if re.fullmatch(r"\d{5,6}", text):
+                return 6
+            if re.fullmatch(r"\d{3,4}", text):
+                width = 4
+        return width
 
     def _read_time(self, row: Row) -> tuple[int, int] | None:
         """Return a row's time and its resolution, and warn if it cannot be read."""
@@ -282,8 +288,8 @@ class DailyFile:
     def _parse_time_cells(self, day: str, clock: str, text: str) -> tuple[int, int] | None:
         """Return a time and its resolution, from a date and a time of day, or else from `text`."""
         if day and clock:
-            if re.fullmatch(r"\d{1,5}", clock) and self._has_compact_seconds:
-                clock = clock.zfill(6)
+            if re.fullmatch(r"\d{1,5}", clock):
+                clock = clock.zfill(self._compact_width)
             if time := self._parse_time(f"{day} {clock}", clock):
                 return time
         return self._parse_time(text, text) if text else None
