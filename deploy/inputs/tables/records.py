@@ -64,6 +64,10 @@ class DateCell(str):
     """A date, a time or both in a workbook, which does not store how exactly it was typed."""
 
 
+class MergedDateCell(MergedCell, DateCell):
+    """A merged date or time, repeated in one of its later rows."""
+
+
 class Source(Protocol):
     """One way to read a file as a table: a separator, or a sheet."""
 

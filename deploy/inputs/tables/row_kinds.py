@@ -68,7 +68,7 @@ class RowKinds:
     def find_reason_to_skip(self, record: Record, labels: Sequence[int]) -> str:
         """Return why a record is not a data row, such as "comment"; empty if it is one."""
         cells = record.cells
-        filled = [each for each in cells if each and type(each) is not MergedCell]
+        filled = [each for each in cells if each and not isinstance(each, MergedCell)]
         if not filled:
             return "empty"
         if reason := self._known_lines.get(record.line) or record.skipped:
@@ -138,4 +138,6 @@ class RowKinds:
 
 
 def _without_merged(cells: Sequence[str]) -> list[tuple[int, str]]:
-    return [(at, each) for at, each in enumerate(cells) if each and type(each) is not MergedCell]
+    return [
+        (at, each) for at, each in enumerate(cells) if each and not isinstance(each, MergedCell)
+    ]

@@ -39,7 +39,7 @@ class FilledColumns:
     def add(self, batch: ColumnBatch) -> None:
         """Note the next data rows."""
         for at in self._positions - self.filled:
-            cells = [each for each in batch.values[at] if each and type(each) is not MergedCell]
+            cells = [each for each in batch.values[at] if each and not isinstance(each, MergedCell)]
             if cells and not (at == 0 and self._continue_numbering(batch.values[0])):
                 self.filled.add(at)
 

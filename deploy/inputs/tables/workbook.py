@@ -22,6 +22,7 @@ from deploy.inputs.tables.records import (
     BrokenCell,
     DateCell,
     MergedCell,
+    MergedDateCell,
     NumberCell,
     Record,
 )
@@ -108,7 +109,8 @@ class Sheet:
             for at, last in ranges.get(record.line, ()):
                 if at < len(cells) and (text := cells[at]):
                     is_error = isinstance(text, BrokenCell)
-                    filling.append((at, last, text if is_error else MergedCell(text)))
+                    merged = MergedDateCell if isinstance(text, DateCell) else MergedCell
+                    filling.append((at, last, text if is_error else merged(text)))
             yield record
 
 
