@@ -230,9 +230,11 @@ class TimeReader:
         at_s = clock.on(day or _ANY_DAY).timestamp()
         has_two_parts = day is None and clock.resolution_s == 60
         if has_two_parts and self._elapsed_only:
+            # A workbook stores the same value for 0:05 as for 0:05:00.
+            saving = "" if self._table.separator else "save the sheet as CSV with "
             raise InputError(
                 f"{quote(text)} may be minutes and seconds, or hours and minutes; "
-                "write seconds, such as 30, or all three, such as 0:00:30"
+                f"write seconds, such as 30, or {saving}all three, such as 0:00:30"
             )
         return ParsedTime(
             kind="a date and time" if day else "a time of day",
