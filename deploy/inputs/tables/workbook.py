@@ -37,7 +37,9 @@ _EXACT_DIGITS: Final = 15
 """Excel replaces any further digit of a number with 0."""
 _DAY_ZERO: Final = {1900: datetime(1899, 12, 31), 1904: datetime(1904, 1, 1)}
 """A time such as 25:00 can arrive as a date in the first year of one of Excel's two calendars."""
-_FILLED_CELL: Final = re.compile(rb"""[<:]c\s(?:[^<>]*?\s)??r=["']([A-Z]+)(\d+)[^<>]*+(?<!/)>""")
+_FILLED_CELL: Final = re.compile(
+    rb"""[<:]c\s(?:[^<>]*?\s)??r=["']([A-Z]+)(\d+)[^<>]*+(?<!/)>(?!\s*+</)"""
+)
 _FORMULA_CELL: Final = re.compile(
     rb"[<:]c\b(?P<attributes>[^<>]*+)>\s*+<(?:\w+:)?f\b[^<>]*+(?:(?<=/)>|>[^<]*+</[^<>]*+>)"
     rb"\s*+(?:<(?:\w+:)?(?:v>(?P<result>[^<]*+)|(?P<inline>is>)))?"
