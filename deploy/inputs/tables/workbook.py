@@ -22,6 +22,7 @@ from deploy.inputs.tables.records import (
     BrokenCell,
     DateCell,
     MergedCell,
+    MergedDateCell,
     NumberCell,
     Record,
 )
@@ -36,7 +37,9 @@ _EXACT_DIGITS: Final = 15
 """Excel replaces any further digit of a number with 0."""
 _DAY_ZERO: Final = {1900: datetime(1899, 12, 31), 1904: datetime(1904, 1, 1)}
 """A time such as 25:00 can arrive as a date in the first year of one of Excel's two calendars."""
-_FILLED_CELL: Final = re.compile(rb"""[<:]c\s(?:[^<>]*?\s)??r=["']([A-Z]+)(\d+)[^<>]*+(?<!/)>""")
+_FILLED_CELL: Final = re.compile(
+    rb"""[<:]c\s(?:[^<>]*?\s)??r=["']([A-Z]+)(\d+)[^<>]*+(?<!/)>(?!\s*+</)"""
+)
 _FORMULA_CELL: Final = re.compile(
     rb"[<:]c\b(?P<attributes>[^<>]*+)>\s*+<(?:\w+:)?f\b[^<>]*+(?:(?<=/)>|>[^<]*+</[^<>]*+>)"
     rb"\s*+(?:<(?:\w+:)?(?:v>(?P<result>[^<]*+)|(?P<inline>is>)))?"
@@ -108,7 +111,8 @@ class Sheet:
             for at, last in ranges.get(record.line, ()):
                 if at < len(cells) and (text := cells[at]):
                     is_error = isinstance(text, BrokenCell)
-                    filling.append((at, last, text if is_error else MergedCell(text)))
+                    merged = MergedDateCell if isinstance(text, DateCell) else MergedCell
+                    filling.append((at, last, text if is_error else merged(text)))
             yield record
 
 

@@ -14,6 +14,7 @@ from deploy.inputs.tables.csv_table import Column, CsvTable
 from deploy.inputs.tables.mapping import read_mapping
 from deploy.inputs.values import InputError
 from deploy.reconciliation.daily_file import DailyFile
+from kessai_wire.values import JST
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.replay.rows import ReplayFile
 from tests.deploy.inputs.unread import ignoring_the_rest
@@ -226,6 +227,35 @@ def test_midnight_in_a_daily_file_is_exact_if_another_row_has_a_time(save, hour,
     assert [row.resolution_ms for row, _ in DailyFile(path)] == [resolution_ms] * 2
 
 
+def test_daily_file_keeps_a_morning_time_that_is_stored_as_the_number_hhmm(save):
+    path = save(
+        ["00000004A001", "SALE", 5, date(2026, 5, 1), 5],
+        ["00000004B001", "SALE", 5, date(2026, 5, 1), 901],
+        ["00000004C001", "SALE", 5, date(2026, 5, 1), 1230],
+        header=["rrn", "type", "amount", "処理日", "処理時刻"],
+    )
+    times = [datetime.fromtimestamp(row.processed_ms / 1000, JST) for row, _ in DailyFile(path)]
+    assert [each.time() for each in times] == [time(0, 5), time(9, 1), time(12, 30)]
+
+
+@pytest.mark.parametrize("hour", [0, 9])
+def test_merged_time_in_a_daily_file_is_as_exact_in_its_later_rows(save, hour):
+    path = save(
+        ["00000004A001", "SALE", 5, datetime(2026, 5, 1, hour)],
+        ["00000004B001", "SALE", 5],
+        ["00000004C001", "SALE", 5, datetime(2026, 5, 1, 10, 0, 1)],
+        header=["rrn", "type", "amount", "processed_at"],
+        edit=lambda sheet: sheet.merge_cells("D2:D3"),
+    )
+    assert [row.resolution_ms for row, _ in DailyFile(path)] == [1000, 1000, 1000]
+
+
+def test_refusal_of_elapsed_times_in_whole_minutes_has_advice_that_works_in_a_workbook(save):
+    path = save([time(0, 0), 5], [time(0, 5), 5], header=["elapsed", "amount"])
+    with pytest.raises(InputError, match="write seconds, such as 30, or save the sheet as CSV"):
+        list(ReplayFile(path))
+
+
 def test_replay_with_only_dates_is_refused(save):
     with pytest.raises(InputError, match="line 2: time: expected a time"):
         list(ReplayFile(save([date(2026, 5, 1), 5], header=["time", "amount"])))
@@ -270,6 +300,11 @@ def test_workbook_past_the_limit_on_its_decompressed_size_is_refused(save, monke
     assert read(path) == [("a", "1")]
     with pytest.raises(InputError, match="more than 100,000 bytes when decompressed"):
         read(patch(path, b"<fonts", b" " * 100_000 + b"<fonts", "xl/styles.xml"))
+
+
+def test_far_empty_cell_with_an_end_tag_does_not_count_against_the_limit(save):
+    far = b'<row r="1048576"><c r="Z1048576" s="0"></c></row></sheetData>'
+    assert read(patch(save(["a", 1]), b"</sheetData>", far)) == [("a", "1")]
 
 
 @pytest.mark.parametrize("cell", ["XFD5000", "Z1048576"])
