@@ -6,12 +6,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 lazy from obstore.exceptions import BaseError
-lazy from obstore.store import ClientConfig, S3Config, S3Store
+lazy from obstore.store import S3Store
 
 from deploy.backup import BackupError, ObjectCold
+
+if TYPE_CHECKING:  # obstore defines these only in its type stubs
+    from obstore.store import ClientConfig, S3Config
 
 _ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _URL: Final = r"https?://(?:[\w.-]+|\[[\da-f:]+\])(?::(?P<port>\d{1,5}))?(?:/[\w./-]*)?"
