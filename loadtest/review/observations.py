@@ -23,6 +23,7 @@ from loadtest.evidence.downtime import (
 from loadtest.evidence.events import (
     AnyEvent,
     CapacityMeasured,
+    Healed,
     Injected,
     Noted,
     Observed,
@@ -348,7 +349,11 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
         iter(_events_of_type(ServicesProbed, events)), ServicesProbed((), (), at_ms=end_ms)
     )
     ordinary_ms, _ = longest_downtime(payments, fault.at_ms - _ORDINARY_MS, fault.at_ms)
-    failover_ms, start_ms = longest_downtime(payments, fault.at_ms, probe.at_ms)
+    failover_ms, _ = longest_downtime(payments, fault.at_ms, probe.at_ms)
+    # The probe precedes the repair, so an outage that is cut off there would never reach it.
+    repairs = (each.began_ms for each in _events_of_type(Healed, events) if each.began_ms)
+    repair_ms = min((each for each in repairs if each >= probe.at_ms), default=probe.at_ms)
+    lasted_ms, start_ms = longest_downtime(payments, fault.at_ms, repair_ms)
     downtime_ms, down_at_ms = longest_downtime(payments, fault.at_ms, end_ms)
     # Ledgers are checked once per cluster. A loss is charged to the forced failover if there was
     # one, and otherwise to every failure of the run.
@@ -360,7 +365,7 @@ def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms:
     return Impact(
         downtime_ms=downtime_ms,
         pause_ms=max(0.0, failover_ms - ordinary_ms),
-        ended_by=DowntimeEnd.NEVER if unrecovered else ended_by(start_ms, failover_ms, events),
+        ended_by=DowntimeEnd.NEVER if unrecovered else ended_by(start_ms, lasted_ms, events),
         lost=0 if cleared else affected.get("lost_approval", 0),
         duplicates=affected.get("double_effect", 0),
         services=len(probe.offered),

@@ -34,6 +34,7 @@ def test_only_the_new_system_keeps_all_three_promises():
     assert promises_kept(result["old"]) == {"leader": True, "switch": False, "site": False}
     assert promises_kept(result["new"]) == {"leader": True, "switch": True, "site": True}
     assert result["old"]["failures"]["site"]["lost"] > 0
+    assert result["old"]["failures"]["switch"]["ended_by"] == "repair"
 
 
 def test_new_system_fails_with_an_asynchronous_standby(tmp_path):

@@ -17,6 +17,7 @@ from loadtest.evidence.events import (
     Admitted,
     CheckFailed,
     EventLog,
+    Healed,
     Injected,
     LoadFitted,
     Noted,
@@ -86,6 +87,19 @@ def test_scenarios_that_finished_are_kept_when_a_later_one_did_not(evidence):
 def test_downtime_end_is_attributed_to_cluster_repair_or_operator(evidence, events, ended_by):
     """A design review records whether the cluster, a repair or an operator ended an outage."""
     assert observe(with_events(evidence, *events), [LEADER])["leader"].ended_by is ended_by
+
+
+@pytest.mark.parametrize(
+    ("began_ms", "ended_by"), [(9030, DowntimeEnd.REPAIR), (11_000, DowntimeEnd.ITSELF)]
+)
+def test_outage_needed_its_repair_if_it_lasted_until_that_began(evidence, began_ms, ended_by):
+    """A real drill probes the services just before it repairs. Payments resume at 9.2 s."""
+    events = [
+        msgspec.structs.replace(each, began_ms=began_ms) if isinstance(each, Healed) else each
+        for each in evidence.events
+    ]
+    probed = with_events(replace(evidence, events=events), ServicesProbed((), (), at_ms=9000))
+    assert observe(probed, [LEADER])["leader"].ended_by is ended_by
 
 
 @pytest.mark.parametrize(
