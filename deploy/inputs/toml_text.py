@@ -148,7 +148,7 @@ def _explain_syntax_error(problem: tomllib.TOMLDecodeError) -> str:
 def _name_character(character: str) -> str:
     """Explain a character that may look like ASCII, or be invisible."""
     name = f"U+{ord(character):04X} {unicodedata.name(character, '')}".strip()
-    return f'{name} is allowed only between straight quotes, as in key = "text"'
+    return f"{name} is allowed only between straight quotes: retype it in ASCII, or quote the text"
 
 
 def _find_open_table(text: str) -> int | None:

@@ -187,7 +187,7 @@ def _check_formulas(xml: bytes, *, is_calculated: bool) -> None:
             is_missing = result in (b"", b"0", b"0.0")
         if is_missing:
             cell = _FILLED_CELL.match(found[0])
-            where = f" in cell {(cell[1] + cell[2]).decode()}" if cell else ""
+            where = f" in cell {(cell[1] + cell[2]).decode()} of a sheet" if cell else ""
             raise InputError(
                 f"has a formula without a saved result{where}; "
                 "open the file in Excel, and save it with automatic calculation"
