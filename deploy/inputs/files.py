@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-import charset_normalizer
+lazy import charset_normalizer
 
 from deploy.inputs import schema, toml_text
 from deploy.inputs.problems import combine, split

@@ -1,10 +1,10 @@
 """The `[[acquirers]]` tables of a topology: who decides card payments (docs/acquirers.md)."""
 
-import ssl
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, ClassVar, Final, get_args, get_type_hints
+lazy import ssl
 
 import msgspec
 

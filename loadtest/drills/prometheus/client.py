@@ -1,7 +1,6 @@
 """A drill file's `prometheus` table, and a client for Prometheus's HTTP API."""
 
 import base64
-import http.client
 import math
 import os
 import ssl
@@ -10,6 +9,7 @@ from contextlib import closing
 from functools import partial
 from typing import Annotated, Any, Final
 from urllib.parse import urlencode, urlsplit
+lazy import http.client
 
 import msgspec
 

@@ -18,7 +18,6 @@ from loadtest.drills.verdict.sampling_error import COMPARED_PERCENTILES, STANDAR
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.usage import Limit
-from loadtest.runs.seal import VERDICT
 from loadtest.verdicts.checks import MeasuredCheck, Status, check_downtime, compare
 from loadtest.verdicts.metrics import Metric, declined_percent, error_percent
 from loadtest.verdicts.peak import LoadPeak
@@ -29,6 +28,7 @@ from loadtest.verdicts.request_figures import (
 )
 from loadtest.verdicts.text import BASELINE, describe_comparison, format_value
 from loadtest.verdicts.words import phrase
+lazy from loadtest.runs.seal import VERDICT
 
 DEFAULT_REGRESSION_PERCENT: Final = 20.0
 _LATENCY_NOISE_MS: Final = 5.0

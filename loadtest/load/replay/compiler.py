@@ -21,12 +21,12 @@ from deploy.inputs.values import InputError, quote
 from loadtest.client.request import PAYS, STAN_MAX, Type
 from loadtest.client.services import Service
 from loadtest.evidence.replay_rows import RowsHeader
-from loadtest.load.replay.row_index import writing_index
 from loadtest.load.replay.rows import ReplayFile, Transaction
 from loadtest.load.replay.script import SCHEMA, Step
 from loadtest.load.schedule import MAX_TERMINALS, NEAR_PEAK
 from loadtest.load.summary import Total, TrafficSummary
 from loadtest.load.traffic import FOLLOWS, top_up_type
+lazy from loadtest.load.replay.row_index import writing_index
 
 _DEFAULT_TERMINALS: Final = 100
 _CACHED_TERMINALS: Final = 65_536
