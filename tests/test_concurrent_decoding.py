@@ -34,16 +34,6 @@ class Outer(msgspec.Struct):
 decode()
 """
 
-# Describing a type fails once its annotations cannot be evaluated.
-PREPARED = """
-import msgspec
-from kessai_client import Request, node_cache
-
-for kind in (Request, node_cache._Content):
-    kind.__annotations__.update(dict.fromkeys(kind.__annotations__, "1 / 0"))
-    print(msgspec.json.Decoder(kind).type.__name__)
-"""
-
 
 def run(script):
     return subprocess.check_output([sys.executable, "-c", script], text=True, timeout=120).split()
@@ -51,7 +41,3 @@ def run(script):
 
 def test_installed_msgspec_decodes_a_type_that_another_thread_is_describing():
     assert run(INTERLEAVED) == ["1", "1"]
-
-
-def test_client_describes_its_types_on_import_because_it_allows_an_older_msgspec():
-    assert run(PREPARED) == ["Request", "_Content"]

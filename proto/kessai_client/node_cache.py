@@ -23,7 +23,6 @@ class _Content(msgspec.Struct, frozen=True):
     listed: NodeList | None
 
 
-# Built on import: before 0.23, msgspec can crash if two threads decode a type for the first time.
 _decode: Final = msgspec.json.Decoder(_Content).decode
 
 
