@@ -34,9 +34,9 @@ ALLOWED = {
     "loadtest/reports/page.py": "deploy/web/static",  # not a message
     "loadtest/cli/main.py": "Development: ./kessai",  # shown only in a checkout
     # These are about another release's checkout.
-    "deploy/hosts/package.py": "./kessai --help",
     "loadtest/bench/clusters.py": r"\./kessai --help|\.venv/bin/python",
     "loadtest/bench/system.py": r"\.venv/bin/python",
+    "deploy/local/tools/runtime_lock.py": "^# The Python of",  # a header in the checkout
     # Hidden --write options, which update a checkout.
     "deploy/cli/console.py": "^Update ",
     "loadtest/cli/compare.py": "^Update ",
