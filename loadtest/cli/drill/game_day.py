@@ -17,7 +17,7 @@ lazy from rich.console import Console
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_json
 from deploy.clusters.interface import Ability, NotAble
-from deploy.local.kinds import Kind
+from deploy.local.kinds import ABILITIES, PATRONI_ABILITIES, Kind
 from deploy.state import STATE
 from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import Topology
@@ -38,7 +38,7 @@ from loadtest.drills.faults import Fault
 from loadtest.drills.faults.machine import WrongClock
 from loadtest.drills.faults.network import Cut
 lazy from deploy.cli.terminal import plain_console
-lazy from deploy.local.open import KINDS, PATRONI_KINDS, enter
+lazy from deploy.local.open import enter
 lazy from loadtest.drills.attached.preflight import require_supported
 lazy from loadtest.drills.game_day.drill_file import format_drill, save_drill
 lazy from loadtest.drills.game_day.generator import GameDaySettings, generate
@@ -209,7 +209,7 @@ def _local_abilities(kind: Kind, topology: Topology) -> frozenset[Ability]:
 
     They depend on the topology's engine.
     """
-    return (PATRONI_KINDS if topology.postgres else KINDS)[kind].ABLE
+    return (PATRONI_ABILITIES if topology.postgres else ABILITIES)[kind]
 
 
 def _require_hold_within_repair_time(hold_s: float | None, repair_after_s: float) -> None:
