@@ -280,8 +280,9 @@ def main() -> int:
         "--shard",
         type=int,
         choices=SHARDS,
+        action="append",
         metavar="N",
-        help="with --all or --release: run only this shard",
+        help="with --all or --release: run only this shard; repeat it for several",
     )
     parser.add_argument(
         "--again",
@@ -295,7 +296,7 @@ def main() -> int:
         parser.error("--shard needs --all or --release")
     if options.again and not options.release:
         parser.error("--again needs --release")
-    numbers = [options.shard] if options.shard else list(SHARDS)
+    numbers = sorted(set(options.shard or SHARDS))
     if options.release:
         # The launcher has changed to the project's directory.
         file = (PROJECT / options.release).resolve()
