@@ -8,7 +8,7 @@ from datetime import UTC, datetime, tzinfo
 from functools import lru_cache
 from typing import Final
 
-from deploy.inputs import values
+from deploy.inputs import spreadsheet, values
 from deploy.inputs.tables.csv_table import Column, CsvTable, Row
 from deploy.inputs.tables.sources import split_sheet
 from deploy.inputs.tables.unruled_parts import UnruledPartsError
@@ -28,10 +28,6 @@ ID: Final = Column(
 
 _HOST_OR_QUERY: Final = re.compile(r"\w+://[^/]*|\?.*|;\w+=.*")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
-_CHANGED_ID: Final = re.compile(
-    r"\d([.,]\d+)?E[+-]\d{2,3}|\d\d?-[A-Z][a-z]{2}|[A-Z][a-z]{2}-\d\d|\d\d?月\d\d?日"
-)
-"""What a spreadsheet makes of the ids 1234567890123 and 3-12."""
 
 _YEARS: Final = range(2001, 2066)
 _UNIX_TIME: Final = re.compile(r"[12]\d{9}((?:\d{3}){0,3})(\.\d+)?", re.ASCII)
@@ -40,7 +36,7 @@ _UNIX_TIME: Final = re.compile(r"[12]\d{9}((?:\d{3}){0,3})(\.\d+)?", re.ASCII)
 
 def parse_id(text: str) -> str:
     """Return an id as it is written. Raises `InputError` if a spreadsheet has changed it."""
-    if _CHANGED_ID.fullmatch(text):
+    if spreadsheet.looks_changed(text):
         raise InputError(
             f"a spreadsheet has turned it into the number or date {quote(text)}; use the file as "
             "it was first written"
@@ -115,17 +111,18 @@ class TimeColumn:
         return moment.replace(tzinfo=None) if is_assumed else moment
 
 
-def check_last_line(table: CsvTable, row: Row | None, remedy: str) -> str:
-    """Raise `InputError` if a table's last row was cut off. Return a warning if it may be."""
+def check_last_line(table: CsvTable, row: Row | None, remedy: str) -> None:
+    """Raise `InputError` unless a table's last row has a line end, as every tool writes one.
+
+    A file that was cut off could otherwise pass, although its lost part had a duplicate charge.
+    """
     if row is None or not table.separator:
-        return ""
+        return
     with table.path.open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - 8))
         if file.read().rstrip(b"\0\x1a ").endswith((b"\n", b"\r")):
-            return ""
-    if len(row.values) < len(table.headings):
-        raise row.error(f"is cut off; {remedy}")
-    return str(row.error(f"may be cut off; if it is whole, add a line end, and otherwise {remedy}"))
+            return
+    raise row.error(f"may be cut off; if it is whole, add a line end, and otherwise {remedy}")
 
 
 def describe_file(table: CsvTable) -> SourceFile:

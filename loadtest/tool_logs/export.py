@@ -35,7 +35,6 @@ class Export:
         self.table = CsvTable(path, _COLUMNS, mapping)
         self.times = cells.TimeColumn(self.table, "exported_at")
         self.taken_ms: float | None = None
-        self.last_line_doubt = ""
 
     def __iter__(self) -> Iterator[Charge]:
         row = None
@@ -54,4 +53,4 @@ class Export:
             amount = -abs(amount) if kind in _REVERSALS else amount
             yield Charge(row.parse("id", cells.parse_id), amount, is_other, row.line)
         yield from left_out
-        self.last_line_doubt = cells.check_last_line(self.table, row, "export the file again")
+        cells.check_last_line(self.table, row, "export the file again")

@@ -29,19 +29,23 @@ class K6Requests:
     A row's time is when its request ended. Its `outcome` is that tag, or else the status.
     """
 
-    def __init__(self, samples: CsvSource, header: Sequence[str], tags: Iterable[str]) -> None:
-        self._samples, self._header = samples, header
+    def __init__(
+        self, samples: CsvSource, header: Sequence[str], tags: Iterable[str], outcome_tag: str
+    ) -> None:
+        self._samples, self._header, self._outcome_tag = samples, header, outcome_tag
         self._tags = [tag for tag in dict.fromkeys((*_TAGS, *tags)) if tag not in _HEADINGS]
         self.separator = samples.separator
         self.description = f"k6's output in {samples.description}"
 
     @classmethod
-    def find(cls, sources: Sequence[Source], tags: Iterable[str]) -> K6Requests | None:
+    def find(
+        cls, sources: Sequence[Source], tags: Iterable[str], outcome_tag: str
+    ) -> K6Requests | None:
         """Return a file's requests if k6 has written it. `tags` are those that rules name."""
         for source in sources:
             first = next(source.head(), None)
             if isinstance(source, CsvSource) and first and first.cells[: len(_START)] == _START:
-                return cls(source, first.cells, tags)
+                return cls(source, first.cells, tags, outcome_tag)
         return None
 
     def head(self) -> Iterator[Record]:
@@ -77,7 +81,7 @@ class K6Requests:
         # For gRPC, 0 is the status OK.
         tags.setdefault("outcome", "no response" if metric == _HTTP and status == "0" else status)
         if metric == _BLOCKED:
-            tags["outcome"] = CONNECTING
+            tags[self._outcome_tag] = CONNECTING
         name = f"{tags.get('method', '')} {shorten_name(tags.get('name', ''))}".strip()
         if mentions_refund(sample) and not mentions_refund([name]):  # in a part that is not read
             name += " (refund)"

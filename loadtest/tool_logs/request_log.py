@@ -101,7 +101,7 @@ class RequestLog:
             sources = list_sources(path)
         named = (*mapping.columns.values(), *mapping.keep, *mapping.skip)
         tags = (tag for tag in named if tag not in ("id", "time", "duration"))
-        self._k6 = K6Requests.find(sources, tags)
+        self._k6 = K6Requests.find(sources, tags, mapping.columns.get("outcome", "outcome"))
         self.table = _Table(path, _COLUMNS, mapping, sources=[self._k6] if self._k6 else sources)
         if self._k6:
             self.table.known = frozenset(map(fold, self.table.headings))
@@ -110,7 +110,6 @@ class RequestLog:
         self.times = cells.TimeColumn(self.table, "time")
         self._unit = self._find_unit()
         self.without_id: Counter[str] = Counter()
-        self.last_line_doubt = ""
         self.resolution_ms: int | None = None
         self._unexplained: Counter[str] = Counter()
 
@@ -123,9 +122,9 @@ class RequestLog:
                 name = cells.shorten_name(row["name"])
                 is_counted = name in self.without_id or len(self.without_id) < _MAX_NAMES
                 self.without_id[name if is_counted else ""] += 1
-        self.last_line_doubt = cells.check_last_line(self.table, row, "delete it")
-        if self._unexplained and row:
-            raise self._explain_outcomes(row)
+        cells.check_last_line(self.table, row, "delete it")
+        if self._unexplained:
+            raise self._explain_outcomes()
 
     def _find_unit(self) -> str:
         """Return the unit of a duration that is a bare number; empty if nothing states it."""
@@ -202,14 +201,12 @@ class RequestLog:
         at = self.table.found.get(column, len(row.values))
         return "".join(row.values[at : at + 1])
 
-    def _explain_outcomes(self, last: Row) -> InputError:
+    def _explain_outcomes(self) -> InputError:
         found = self._unexplained.most_common(_SHOWN)
-        may_be_cut_off = self._unexplained == {last["outcome"]: 1}
-        place = f"line {last.line}: " if may_be_cut_off else ""
         counts = ", ".join(f"{quote(text)} ({count_of(count, 'row')})" for text, count in found)
         key = f"value.outcome.{found[0][0]}" if found[0][0] else "default.outcome"
         return InputError(
-            f"{self.table.path}: {place}say what these outcomes mean: {counts}. Give each a rule "
+            f"{self.table.path}: say what these outcomes mean: {counts}. Give each a rule "
             f"such as {format_rule(key, 'approved')}, with approved, declined or unknown"
         )
 

@@ -16,7 +16,6 @@ from deploy.inputs.tables.mapping import TableMapping
 from deploy.inputs.tables.sources import split_sheet
 from deploy.inputs.values import InputError
 from kessai_client.records import Exchange, SentCall
-from loadtest.checkers import Verdict, combine_verdicts
 from loadtest.client.history import Header, Intent, Line, Mark, Result, ResultRecord
 from loadtest.client.request import JST, Request, Type
 from loadtest.client.scratch.disk import DiskScratch
@@ -83,15 +82,13 @@ def judge_files(
     folder = create_evidence_folder(parent, started, LOGGED_PROFILE)
     try:
         with tune_garbage_collector():
-            profile, doubts = _convert(files, folder)
+            profile = _convert(files, folder)
         workload = Workload(profile.name, profile.rate, profile.duration_s, 0, traffic="")
         # A log does not show how much of a wait was the tool's own, so no delay excuses a miss.
         thresholds = msgspec.structs.replace(limits, strict=True)
         names = ", ".join(path.name for path in (*files.logs, files.export))
         criteria = Criteria(workload, profile, thresholds, target=names)
         result = evaluate_folder(folder, criteria, is_sealing=True, save_plots=save_plots, say=say)
-        if doubts and combine_verdicts(result.findings) is not Verdict.PASS:
-            raise InputError(doubts[0])  # what is wrong may be what was cut off
         manifest = Manifest("load", command, started.isoformat(timespec="seconds"), 0, versions())
         seal_load_test(folder, criteria, result, manifest)
     except BaseException:
@@ -100,8 +97,8 @@ def judge_files(
     return result, folder
 
 
-def _convert(files: TestFiles, folder: Path) -> tuple[Profile, list[str]]:
-    """Write the history and the charges. Return their load, and any doubt about a last line."""
+def _convert(files: TestFiles, folder: Path) -> Profile:
+    """Write the history and the charges, and return their load."""
     if files.log_mapping.ignored_lines and len(files.logs) > 1:
         raise InputError("--map ignore.line would apply to every log; delete the line instead")
     names: set[str] = set()
@@ -115,8 +112,7 @@ def _convert(files: TestFiles, folder: Path) -> tuple[Profile, list[str]]:
     scratch = DiskScratch(folder, rows + _measure_bytes(files.export) // _BYTES_PER_CHARGE)
     matcher = Matcher(files.logs, files.export, scratch)
     payments = scratch.sort(matcher.join(chain.from_iterable(logs), export), LoggedPayment)
-    doubts = list(filter(None, [*(log.last_line_doubt for log in logs), export.last_line_doubt]))
-    test = _describe(logs, export, matcher, doubts)
+    test = _describe(logs, export, matcher)
     if not payments:
         requests = sum(test.without_id.values())
         raise InputError(
@@ -137,16 +133,14 @@ def _convert(files: TestFiles, folder: Path) -> tuple[Profile, list[str]]:
     _write_payments(folder, payments)
     duration_s = max(0.001, (payments[-1].sent_ms - payments[0].sent_ms) / 1000)
     rate = len(payments) / duration_s
-    return Profile(LOGGED_PROFILE, "another tool's log", rate, duration_s, terminals=0), doubts
+    return Profile(LOGGED_PROFILE, "another tool's log", rate, duration_s, terminals=0)
 
 
 def _measure_bytes(path: Path) -> int:
     return split_sheet(path)[0].stat().st_size
 
 
-def _describe(
-    logs: Sequence[RequestLog], export: Export, matcher: Matcher, doubts: Sequence[str]
-) -> LoggedTest:
+def _describe(logs: Sequence[RequestLog], export: Export, matcher: Matcher) -> LoggedTest:
     sources = [cells.describe_file(log.table) for log in logs]
     seen: dict[str, str] = {}
     for source in filter(lambda each: each.rows, sources):
@@ -163,11 +157,7 @@ def _describe(
         without_id=dict(sorted(without_id.items(), key=lambda each: (-each[1], each[0]))),
         resolution_ms=max(log.resolution_ms or 0 for log in logs),
         is_export_dated=export.taken_ms is not None and has_zones,
-        warnings=(
-            *chain.from_iterable(map(cells.list_warnings, tables)),
-            *matcher.list_warnings(),
-            *doubts,
-        ),
+        warnings=(*chain.from_iterable(map(cells.list_warnings, tables)), *matcher.list_warnings()),
     )
 
 

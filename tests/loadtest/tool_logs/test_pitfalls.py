@@ -64,6 +64,24 @@ def test_wait_of_k6_for_a_connection_counts(verify):
     assert verify(log, to_export("a,100"), *STATUSES, "--max-wait-ms", "1s")["ruling"] == "fail"
 
 
+def test_wait_for_a_connection_is_no_retry_if_another_tag_has_the_outcome(verify):
+    tags = "payment_id=a&amount=100&result=approved"
+    log = K6_HEADER + k6_sample(ms=1.2, tags=tags)
+    log += k6_sample(metric="http_req_blocked", ms=3000.0, tags=tags)
+    result = verify(log, to_export("a,100"), "--map=requests:column.outcome=result")
+    assert result["figures"]["longest_wait_ms"] == pytest.approx(3001.2)
+
+
+@pytest.mark.parametrize("id_", ["Pay-12", "12-Abc", "Tx-01"])
+def test_id_that_has_no_month_is_not_taken_for_a_date(verify, id_):
+    assert verify(to_log(f"{id_},5,approved"), to_export(f"{id_},5"))["ruling"] == "pass"
+
+
+def test_export_that_is_cut_off_in_a_duplicate_does_not_pass(verify):
+    export = "amount,id\n5,pay-12\n5,pay-1"
+    assert "line 3: may be cut off" in verify.refusal(to_log("pay-12,5,approved"), export)
+
+
 def test_empty_log_of_a_locust_master_does_not_turn_an_early_export_into_losses(verify):
     early = to_export(f"a,100,{START_MS + 50}", header=DATED)
     result = verify([THREE, to_log()], early)

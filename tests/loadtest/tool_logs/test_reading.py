@@ -127,7 +127,6 @@ def test_cut_off_last_line_is_named(verify, log, export, line):
 @pytest.mark.parametrize(
     "save",
     [
-        lambda text: text.rstrip().encode(),
         lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
         lambda text: text.replace(",", "\t").encode("utf-16"),
         lambda text: text.replace(",", ";").encode(),
