@@ -54,10 +54,10 @@ def checking_toml(path: Path) -> Iterator[dict[str, Any]]:
 
 def _with_line(problem: ValueError, text: str) -> ValueError:
     """Prefix an error about a key with the line of `text` that defines the key, if one does."""
-    if not isinstance(problem, schema.InvalidKeyError):
-        return problem
-    line = toml_text.find_line(text, problem.key)
-    return InputError(f"line {line}: {problem}") if line else problem
+    line = (
+        toml_text.find_line(text, problem.key) if isinstance(problem, schema.InvalidKeyError) else 0
+    )
+    return InputError(f"line {line}: {problem}" if line else str(problem))
 
 
 def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:

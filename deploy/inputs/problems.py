@@ -24,7 +24,10 @@ def split(problem: ValueError) -> tuple[ValueError, ...]:
 
 
 def combine(problems: Iterable[ValueError]) -> ValueError:
-    """Return one error that stands for `problems`, of which there must be at least one."""
+    """Return one error that stands for `problems`, of which there must be at least one.
+
+    It may be one of them, so do not raise it from one of them: it would be its own cause.
+    """
     singles = (single for problem in problems for single in split(problem))
     distinct = list({str(single): single for single in singles}.values())
     if len(distinct) > MAX_LISTED:

@@ -92,7 +92,9 @@ def _convert(raw: dict[str, Any]) -> Topology:
             raise
         given = raw.get("timings")
         timings = fit_defaults(rest.timings, given if isinstance(given, dict) else ())
-        broken = rules.broken(msgspec.structs.replace(rest, timings=timings))
+        broken = list(rules.broken(msgspec.structs.replace(rest, timings=timings)))
+        if not broken:
+            raise
         raise combine([problem, *map(InputError, broken)]) from problem
 
 

@@ -171,3 +171,21 @@ def test_drill_without_a_title_is_asked_for_only_one():
     with pytest.raises(ValueError, match="'title'") as refusal:
         drill.from_plain({"method": ["heal"]})
     assert "title_ja" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    ("command", "text", "cause"),
+    [
+        ("availability --assumptions", "[prices]\nserver = 1,500,000\n", "is not TOML"),
+        ("review --published --assumptions", "[prices\n", "is not TOML"),
+        ("status -t", f'{TOPOLOGY}\n[timings]\nheartbeat_ms = "soon"\n', "heartbeat_ms"),
+    ],
+    ids=["availability", "review", "status"],
+)
+def test_command_ends_with_the_only_error_of_its_file(command, text, cause, tmp_path):
+    """An error that was its own cause made the search for a `PermissionError` run for ever."""
+    path = tmp_path / "own.toml"
+    path.write_text(text, encoding="utf-8")
+    result = kessai(*command.split(), path)
+    assert result.exit_code in (2, 3)
+    assert cause in result.stderr
