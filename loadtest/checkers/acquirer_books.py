@@ -33,6 +33,7 @@ from loadtest.evidence.ledger import (
     Ledger,
     OutboxMessage,
     Record,
+    group_equal,
 )
 
 QUESTION: Final = (
@@ -200,7 +201,7 @@ def find_discrepancies(evidence: Evidence) -> list[Discrepancy]:
     return list(
         dict.fromkeys(
             each
-            for ledger in evidence.restored_ledgers()
+            for ledger, *_ in group_equal(evidence.restored_ledgers())
             for each in compare_books(evidence.acquirers, ledger, evidence.history)
         )
     )

@@ -32,6 +32,7 @@ from loadtest.evidence.ledger import (
     Ledger,
     Record,
     Total,
+    group_equal,
 )
 
 QUESTION: Final = (
@@ -78,15 +79,15 @@ def check(evidence: Evidence) -> CheckResult:
     distinct: set[str] = set()
     looked_at = 0
     scratch = evidence.history.scratch
-    for ledger, restored in zip(
-        evidence.in_sync_ledgers(), evidence.restored_ledgers(), strict=True
-    ):
-        looked_at += len(restored.records)
+    for group in group_equal(evidence.in_sync_ledgers()):
+        ledger = group[0]
+        restored = ledger if evidence.archive is None else ledger.restore(evidence.archive)
+        looked_at += len(restored.records) * len(group)
         found = _check_ledger(ledger, scratch)
         if evidence.archive is not None:
             more = (*_check_ledger(restored, scratch), *_check_archive(ledger, restored))
             found += [f"with its archive, {words}" for words in more]
-        problems += [f"{ledger.name}: {words}" for words in found]
+        problems += [f"{each.name}: {words}" for each in group for words in found]
         distinct.update(found)
     notes = []
     if older := [each.name for each in evidence.in_sync_ledgers() if not _has_balances(each)]:

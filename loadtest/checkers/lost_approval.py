@@ -9,7 +9,7 @@ the checker cannot tell whether such a record was lost.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, product
 from operator import attrgetter
 from typing import Final
 
@@ -25,6 +25,7 @@ from loadtest.evidence.ledger import (
     Evidence,
     InsufficientEvidence,
     Record,
+    group_equal,
 )
 
 COUNTS: Final = Harm.LOST
@@ -87,7 +88,8 @@ def _examine(evidence: Evidence) -> tuple[int, dict[str, str], set[str]]:
             problems[f"{line.key}: received the response for {line.reply.key}"] = line.key
     ended_ms = max((line.heard_ms for line in history.heard), default=0.0)
     unverified: set[str] = set()
-    for ledger in evidence.restored_ledgers():
+    for group in group_equal(evidence.restored_ledgers()):
+        ledger = group[0]
         records = history.scratch.partition(ledger.records, Record, attrgetter("key"))
         for line, request, record in _with_records(told, records):
             if line.reply is None or request is None:
@@ -99,8 +101,8 @@ def _examine(evidence: Evidence) -> tuple[int, dict[str, str], set[str]]:
             held_ms = ended_ms - line.sent_ms
             if record is not None and record.state == EXPIRED and held_ms < _LIFE_MS:
                 found.append(f"expired within {held_ms / 1000:.0f} s")
-            for words in found:
-                problems[f"{line.key} on {ledger.name}: {words}"] = line.key
+            for replica, words in product(group, found):
+                problems[f"{line.key} on {replica.name}: {words}"] = line.key
     return sum(map(len, told)), problems, unverified
 
 

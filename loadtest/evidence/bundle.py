@@ -65,6 +65,7 @@ from loadtest.evidence.ledger import (
     OutboxMessage,
     Record,
     Total,
+    group_equal,
 )
 from loadtest.evidence.logged import LOGGED_TEST, LoggedTest
 from loadtest.evidence.target import CLUSTER, RunTarget
@@ -198,7 +199,7 @@ def _read_acquirers(
     An acquirer that only a ledger names counts as one whose books are missing.
     """
     listed = list_acquirers(folder)
-    named = {record.acquirer for ledger in ledgers for record in ledger.records}
+    named = {record.acquirer for ledger, *_ in group_equal(ledgers) for record in ledger.records}
     unlisted = sorted(named - {"", NO_ACQUIRER, *(each.name for each in listed)})
     return (
         *(

@@ -176,7 +176,7 @@ def test_drill_without_a_title_is_asked_for_only_one():
 @pytest.mark.parametrize(
     ("command", "text", "cause"),
     [
-        ("availability --assumptions", "[prices]\nserver = 1,500,000\n", "is not TOML"),
+        ("availability", "[prices]\nserver = 1,500,000\n", "is not TOML"),
         ("review --published --assumptions", "[prices\n", "is not TOML"),
         ("status -t", f'{TOPOLOGY}\n[timings]\nheartbeat_ms = "soon"\n', "heartbeat_ms"),
     ],
