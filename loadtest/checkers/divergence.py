@@ -126,6 +126,8 @@ def _has_whole_run(ledger: Ledger) -> bool:
 
 def _compare_recent_rows(one: Ledger, other: Ledger, scratch: Scratch) -> list[str]:
     """Compare two ledgers of which one may have deleted more old rows than the other."""
+    if one.equals_export(other):
+        return []
     since_ms = max(one.horizon.start_ms, other.horizon.start_ms)
     ours, theirs = (_since(each, since_ms, scratch) for each in (one, other))
     unread = {*one.meta.unread_tables, *other.meta.unread_tables}
