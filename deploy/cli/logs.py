@@ -24,6 +24,7 @@ from deploy.clusters.cluster_status import with_etcd
 from deploy.hosts.cluster import SshCluster
 from deploy.japan_time import local
 from deploy.topology import Topology
+from deploy.topology.rules import WITNESS
 
 _FOLLOW_INTERVAL_S: Final = 0.5
 
@@ -113,7 +114,7 @@ def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventR
 def _format_event(event: EventRecord) -> str:
     """Formats a cluster event as one line for `kessai events`."""
     at = local(event.at_ms, f"%Y-%m-%d %H:%M:%S.{event.at_ms % 1000:03d} JST")
-    where = f" in site {event.site}" if event.site else ""
+    where = f" in site {event.site}" if event.site not in ("", WITNESS) else ""
     facts = [f"epoch {event.epoch}"] if event.epoch else []
     facts += [f"index {event.index}"] if event.index else []
     about = f" ({', '.join(facts)})" if facts else ""

@@ -272,10 +272,14 @@ def _list_causes(
     outage: ClusterOutage, format_time: FormatTime, actor: BilingualText
 ) -> Iterator[BilingualText]:
     """Yield a clause for each recorded fault, and for each failed part that none accounts for."""
+    struck_sites = {fault.site for fault in outage.faults} - {""}
+    lost = {name for part in outage.failed if part.site in struck_sites for name in part.nodes}
     for fault in outage.faults:
         target = _name(fault.processes, fault.site, outage)
         clause = _ACTIONS.get(fault.action, _OTHER_FAULT).fill(actor, target, fault.action)
         if fault.at_ms < outage.at_ms - _EARLIER_MS:
+            if fault.processes and not fault.site and lost.issuperset(fault.processes):
+                continue  # the fault of its whole site includes it
             earlier = BilingualText("{} (earlier, at {})", "{}（これより前の {}）")
             clause = earlier.fill(clause, format_time(fault.at_ms))
         yield clause

@@ -300,8 +300,8 @@ def _asynchronous_standby(cluster: ClusterStatus) -> Iterator[Alarm]:
 
 
 def _failover_proposal_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
-    """Yield an alarm for each site failover that a coordinator has proposed."""
-    for proposal in sorted({report.proposal for report in fresh(cluster)} - {""}):
+    """Yield one alarm for a proposed site failover, which each coordinator words differently."""
+    if proposal := max((report.proposal for report in fresh(cluster)), default=""):
         yield Alarm("failover-proposed", f"proposed: {proposal}")
 
 

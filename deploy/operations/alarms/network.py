@@ -82,7 +82,7 @@ def explain_silence(cluster: ClusterStatus, names: Collection[str]) -> str:
     if is_hung(cluster, names):
         return "; it is hung: its connections are open, but it does not reply"
     if is_stopped(cluster, names):
-        return "; it is not running: its port refuses connections"
+        return "; it is not running: connections are refused"
     if states == {"unreachable"}:
         return "; Kessai cannot tell whether it is powered off or cut off from the network"
     return ""

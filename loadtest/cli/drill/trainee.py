@@ -1,11 +1,11 @@
 """The screen of an exercise, and the player of its model solution."""
 
-import datetime
 import os
 import shlex
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -16,6 +16,7 @@ from coordinator.runtime.installation import doc_path
 from deploy.bilingual import BilingualText, same
 from deploy.cli.language import tr
 from deploy.cli.options import TOPOLOGY_VARIABLE
+from deploy.japan_time import format_jst
 from deploy.local.started import CLUSTERS
 from deploy.state import COMMAND, PROJECT
 from loadtest.evidence.events import AnyEvent
@@ -73,7 +74,7 @@ class TraineeScreen:
         self._console.print(Text(f"\n{tr(*word('exercise_over'))}"), soft_wrap=True)
 
     def _print_timed(self, text: BilingualText, style: str = "") -> None:
-        line = f"{datetime.datetime.now():%H:%M:%S}  {tr(*text)}"
+        line = f"{format_jst(time.time() * 1000, '%H:%M:%S JST')}  {tr(*text)}"
         self._console.print(Text(line, style), soft_wrap=True)
 
 

@@ -1,12 +1,13 @@
 """Withholds a drill's steps, messages and evidence from a trainee until the drill ends."""
 
-import datetime
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from deploy.japan_time import format_jst
 from loadtest.drills.runner import RunOptions
 from loadtest.runs.progress import CurrentStep, ProgressReporter
 
@@ -20,13 +21,13 @@ def withhold(
     Yields run options and a reporter that show only the load's statistics.
     The evidence is written to a hidden directory, where the live page and `latest` do not look.
     However the block ends, the evidence then moves to its usual place and the messages are
-    reported, each with its local time.
+    reported, each with its time.
     """
     messages: list[str] = []
 
     def keep(message: str) -> None:
         """Buffer a timestamped drill message until the drill ends, instead of showing it."""
-        messages.append(f"{datetime.datetime.now():%H:%M:%S} {message}")
+        messages.append(f"{format_jst(time.time() * 1000, '%H:%M:%S JST')} {message}")
 
     options.evidence.mkdir(parents=True, exist_ok=True)
     hidden = Path(tempfile.mkdtemp(prefix=".blind-", dir=options.evidence))

@@ -458,6 +458,15 @@ def test_switchover_is_told_as_planned_and_as_a_failback_only_after_a_failover()
     assert "Of these 2 outages, 1 was planned." in back
 
 
+def test_loss_of_a_site_is_told_without_the_earlier_loss_of_one_of_its_nodes():
+    first = command(1000, "kill", "a1"), *takeover(1200, "a1", "a2", 200)
+    second = command(4000, "kill", "e1, a2, a3, ca"), *site_loss(4000, 4700, "a2", "b1")
+    crash, loss, *_ = (paragraph.en for paragraph in tell(account_of(*first, *second)))
+    assert "killed a1 (the leader)." in crash
+    assert ", an operator killed all of site a (the active site)." in loss
+    assert "a1" not in loss
+
+
 def test_repairs_are_told_in_order_between_the_outages():
     site_a = "e1, a1, a2, a3, ca"
     account = account_of(

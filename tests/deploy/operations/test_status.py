@@ -251,6 +251,9 @@ def test_silent_coordinators_and_failover_proposals_raise_alarms() -> None:
         report("a", at_ms=NOW_MS - 12_000, proposal="switch to c"),
         report("b", proposal="switch to b: site a has served nobody for 1300 ms"),
     )
+    again = report("witness", proposal="switch to b: site a has served nobody for 1200 ms")
+    texts = alarms(seen(both(), reports=(*reports, again)))
+    assert sum(text.startswith("proposed: ") for text in texts) == 1
     sight = seen(both(), reports=reports)
     assert alarms(sight) == [
         "proposed: switch to b: site a has served nobody for 1300 ms",
