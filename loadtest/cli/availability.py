@@ -165,10 +165,10 @@ def _rates_for(
 def _unused_tables(file: Path | None, assumptions: Assumptions) -> Iterator[str]:
     """Yield a warning if the file has targets or prices, which only a review applies."""
     has_own_prices = any("prices" in tables for tables in assumptions.topology.values())
-    tables = assumptions.targets, assumptions.prices, assumptions.business
+    tables = replace(assumptions.targets, peak_per_s=None), assumptions.prices, assumptions.business
     if tables != (Targets(), Prices(), Business()) or has_own_prices:
         yield (
-            "[business], [targets] and [prices] are not used here; apply them with "
+            "[business], [prices] and every target but the peak are not used here; apply them with "
             f"`kessai review --published --assumptions {shlex.quote(str(file))}`"
         )
 

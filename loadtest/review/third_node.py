@@ -29,16 +29,20 @@ def explain(decision: Decision) -> Iterator[BilingualText]:
         # There is no verdict on its price, so quote its row in the table of changes.
         worth, base = decision.purchases[THIRD_NODE], _name_earlier_purchases(decision)
     price = worth.cost.yearly_yen
+    targets = list(_relate_to_targets(decision, worth)) if decision.targets.is_set else []
     if worth.net_gain and price is not None:
         saved = worth.net_gain.value + price
         yield text(_judge(decision, worth))
+        yield from targets  # before the sums, as a target can overrule them
         key = "third_costs_and_saves" if saved >= 0 else "third_costs_and_adds"
         value = format_modelled_money(abs(saved), currency)
         yield text(key, format_money(price, currency), value, _describe_effects(worth), base)
     elif price is not None:
         yield text("third_costs", format_money(price, currency), _describe_effects(worth), base)
+        yield from targets
     else:
         yield text("third_gives", _describe_effects(worth), base)
+        yield from targets
     if part := worth.largest_saving:
         yield text("largest_saving", causes_label(part.causes), format_time(part.downtime_s))
     if worth.is_measured and worth.reversal:
@@ -46,8 +50,6 @@ def explain(decision: Decision) -> Iterator[BilingualText]:
         yield text(
             "reverses", words.suppose(case), text("the_third_node"), format_gain(gain, currency)
         )
-    if decision.targets.is_set:
-        yield from _relate_to_targets(decision, worth)
 
 
 def name_subject(decision: Decision) -> BilingualText:

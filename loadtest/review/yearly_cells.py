@@ -55,7 +55,7 @@ def price_cell(cost: Cost, currency: str, source: str, otherwise: BilingualText)
 
 def format_money(amount: float, currency: str) -> str:
     """Format a sum, such as `¥1,200` or `USD 1,200`."""
-    prefix = "¥" if currency.upper() == "JPY" else currency
+    prefix = "¥" if currency.upper() in ("JPY", "円") else currency
     if prefix[-1].isalpha():
         prefix += " "
     return f"{_MINUS if round(amount) < 0 else ''}{prefix}{abs(amount):,.0f}"
