@@ -4,6 +4,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
+from functools import lru_cache
 from itertools import combinations
 from statistics import fmean
 from typing import Final
@@ -223,8 +224,12 @@ def downtime_function(topology: Topology, base: Estimate) -> Callable[[Values], 
     return lambda changes: model.downtime_s({**values, **changes})
 
 
+@lru_cache(maxsize=32)
 def _rules(topology: Topology) -> Rules:
-    """Return the failover rules of a topology or a majority layout."""
+    """Return the failover rules of a topology or a majority layout.
+
+    They remember their reactions, and a review solves several topologies more than once.
+    """
     return MajorityRules(topology) if is_majority_layout(topology) else rules_for(topology)
 
 

@@ -12,11 +12,11 @@ from coordinator import configuration as quorums
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.monitor.settings import Mode
 from deploy.inputs.values import InputError
-from deploy.local.postgres.patroni import WAL_TIMEOUT_S, synchronous_count
 from deploy.topology import Topology
 from loadtest.availability.assumptions import Input
 from loadtest.availability.state import Connectivity, Fault, Server, State
 from node.replication.membership import with_replica, without_replicas
+lazy from deploy.local.postgres.patroni import WAL_TIMEOUT_S, synchronous_count
 
 
 class Rules(ABC):

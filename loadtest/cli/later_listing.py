@@ -20,14 +20,14 @@ from loadtest.cli.verdict_status import EXIT_CODES
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.losses import WRONG_PAYMENTS
 from loadtest.evidence.ruling import Ruling
-from loadtest.own_system.books.jobs import sharing_start_up
 from loadtest.own_system.books.later_listing import list_later
-from loadtest.own_system.books.system import OwnSystem
 from loadtest.reports.junit import describe_scope, load_junit_xml
 from loadtest.reports.later_listing import describe_listing
 from loadtest.verdicts.checks import check_finding
 from loadtest.verdicts.loss_text import describe_loss
 from loadtest.verdicts.text import Check, display
+lazy from loadtest.own_system.books.jobs import sharing_start_up
+lazy from loadtest.own_system.books.system import OwnSystem
 
 LISTINGS = STATE / "listings"
 

@@ -23,7 +23,6 @@ from deploy.cli.terminal import plain_console
 from deploy.clusters.interface import NETWORK
 from deploy.inputs import values
 from deploy.local.kinds import Kind
-from deploy.local.open import enter
 from deploy.state import PROJECT
 from loadtest.availability.assumptions import Assumptions, load_assumptions
 from loadtest.availability.measurements import (
@@ -33,22 +32,22 @@ from loadtest.availability.measurements import (
     update_measurements,
 )
 from loadtest.cli import review_outputs as outputs
-from loadtest.cli.drill.execution import progress_display
 from loadtest.cli.drill.exit_status import DrillCommand
 from loadtest.cli.drill.options import settled_option
 from loadtest.cli.machine_check import warn_if_busy
 from loadtest.cli.output import is_verbose, verbose_option
-from loadtest.compare.tables import machine
 from loadtest.drills.definition.aliases import scenario_of
 from loadtest.review import published
 from loadtest.review.combined import combine, merge
 from loadtest.review.plan import DEFAULT_LATENCY_RATE, DEFAULT_RATE, Plan, ReviewError
-from loadtest.review.runner import run_missing, run_on_cluster
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Review, summarise
 from loadtest.review.yearly import measurements
 from loadtest.runs.machine_load import measure_busy_share
+lazy from deploy.local.open import enter
+lazy from loadtest.cli.drill.execution import progress_display
+lazy from loadtest.compare.tables import machine
 lazy from loadtest.review import (  # needs an extra
     choice_file,
     manual,  # needs an extra
@@ -56,6 +55,7 @@ lazy from loadtest.review import (  # needs an extra
     terminal,
 )
 lazy from loadtest.review.modelled import check_overrides  # needs an extra
+lazy from loadtest.review.runner import run_missing, run_on_cluster
 
 MAX_NODES: Final = 9
 _ALL: Final = "all"
