@@ -1,16 +1,17 @@
 """What the log and the export have in common: ids, types, times and a last line that may be cut."""
 
-import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, tzinfo
 from functools import lru_cache
+from pathlib import Path
 from typing import Final
 
-from deploy.inputs import spreadsheet, values
-from deploy.inputs.tables.csv_table import Column, CsvTable, Row
-from deploy.inputs.tables.sources import split_sheet
+from deploy.inputs import files, spreadsheet, values
+from deploy.inputs.tables.csv_table import Column, CsvTable
+from deploy.inputs.tables.records import CsvSource, Source
+from deploy.inputs.tables.sources import list_sources, split_sheet
 from deploy.inputs.tables.unruled_parts import UnruledPartsError
 from deploy.inputs.tables.vocabulary import find_type
 from deploy.inputs.values import InputError, UnknownValueError, quote
@@ -111,18 +112,19 @@ class TimeColumn:
         return moment.replace(tzinfo=None) if is_assumed else moment
 
 
-def check_last_line(table: CsvTable, row: Row | None, remedy: str) -> None:
-    """Raise `InputError` unless a table's last row has a line end, as every tool writes one.
+def list_whole_sources(path: Path, remedy: str) -> list[Source]:
+    """Return the ways to read a table. Raises `InputError` if its last line has no line end.
 
-    A file that was cut off could otherwise pass, although its lost part had a duplicate charge.
+    Every tool ends its lines. A file that was cut off could pass, although its lost part had a
+    duplicate charge.
     """
-    if row is None or not table.separator:
-        return
-    with table.path.open("rb") as file:
-        file.seek(max(0, file.seek(0, os.SEEK_END) - 8))
-        if file.read().rstrip(b"\0\x1a ").endswith((b"\n", b"\r")):
-            return
-    raise row.error(f"may be cut off; if it is whole, add a line end, and otherwise {remedy}")
+    with files.naming(path):
+        sources = list_sources(path)
+        first = next(iter(sources), None)
+        if isinstance(first, CsvSource) and (line := first.find_unended_line()):
+            advice = f"if it is whole, add a line end, and otherwise {remedy}"
+            raise InputError(f"line {line}: may be cut off; {advice}")
+    return sources
 
 
 def describe_file(table: CsvTable) -> SourceFile:

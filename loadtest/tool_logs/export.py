@@ -32,12 +32,12 @@ class Export:
     """
 
     def __init__(self, path: Path, mapping: TableMapping) -> None:
-        self.table = CsvTable(path, _COLUMNS, mapping)
+        sources = cells.list_whole_sources(path, "export the file again")
+        self.table = CsvTable(path, _COLUMNS, mapping, sources=sources)
         self.times = cells.TimeColumn(self.table, "exported_at")
         self.taken_ms: float | None = None
 
     def __iter__(self) -> Iterator[Charge]:
-        row = None
         taken = ""
         left_out: list[Charge] = []
         self.table.on_filtered = lambda e: left_out.append(Charge(e["id"], None, False, e.line))
@@ -53,4 +53,3 @@ class Export:
             amount = -abs(amount) if kind in _REVERSALS else amount
             yield Charge(row.parse("id", cells.parse_id), amount, is_other, row.line)
         yield from left_out
-        cells.check_last_line(self.table, row, "export the file again")

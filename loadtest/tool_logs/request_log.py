@@ -10,11 +10,10 @@ from typing import Final
 
 import msgspec
 
-from deploy.inputs import files, values
+from deploy.inputs import values
 from deploy.inputs.tables.csv_table import Column, CsvTable, Row
 from deploy.inputs.tables.header import fold
 from deploy.inputs.tables.mapping import TableMapping, format_rule, normalise
-from deploy.inputs.tables.sources import list_sources
 from deploy.inputs.tables.vocabulary import AMOUNT, TYPE
 from deploy.inputs.values import InputError, quote
 from deploy.plurals import count_of
@@ -97,8 +96,7 @@ class RequestLog:
 
     def __init__(self, path: Path, mapping: TableMapping, number: int, names: set[str]) -> None:
         self._number, self._names = number, names
-        with files.naming(path):
-            sources = list_sources(path)
+        sources = cells.list_whole_sources(path, "delete it")
         named = (*mapping.columns.values(), *mapping.keep, *mapping.skip)
         tags = (tag for tag in named if tag not in ("id", "time", "duration"))
         self._k6 = K6Requests.find(sources, tags, mapping.columns.get("outcome", "outcome"))
@@ -114,7 +112,6 @@ class RequestLog:
         self._unexplained: Counter[str] = Counter()
 
     def __iter__(self) -> Iterator[Attempt]:
-        row = None
         for row in self.table:
             if row["id"] not in _NO_IDS:
                 yield self._parse(row)
@@ -122,7 +119,6 @@ class RequestLog:
                 name = cells.shorten_name(row["name"])
                 is_counted = name in self.without_id or len(self.without_id) < _MAX_NAMES
                 self.without_id[name if is_counted else ""] += 1
-        cells.check_last_line(self.table, row, "delete it")
         if self._unexplained:
             raise self._explain_outcomes()
 

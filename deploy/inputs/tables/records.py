@@ -3,6 +3,7 @@
 import csv
 import itertools
 from _csv import Reader
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -119,6 +120,12 @@ class CsvSource:
                     line = following
             except csv.Error as problem:
                 raise InputError(f"line {line}: {problem}; check the row's quotes") from problem
+
+    def find_unended_line(self) -> int | None:
+        """Return the number of the last line if it has text but no line end."""
+        with self._path.open(encoding=self._encoding) as file:
+            number, line = deque(enumerate(file, start=1), maxlen=1)[0] if self._head else (0, "")
+        return number if line.strip(_TRIMMED + " \t") and not line.endswith("\n") else None
 
     def _reader(self, lines: Iterable[str]) -> Reader:
         return csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
