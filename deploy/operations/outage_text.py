@@ -18,6 +18,7 @@ from deploy.operations.outage_model import (
     ClusterOutage,
     Holdup,
     OutageAccount,
+    RecordedFault,
     RecordedRepair,
 )
 from node.ledger.services import WORDINGS
@@ -272,14 +273,12 @@ def _list_causes(
     outage: ClusterOutage, format_time: FormatTime, actor: BilingualText
 ) -> Iterator[BilingualText]:
     """Yield a clause for each recorded fault, and for each failed part that none accounts for."""
-    struck_sites = {fault.site for fault in outage.faults} - {""}
-    lost = {name for part in outage.failed if part.site in struck_sites for name in part.nodes}
     for fault in outage.faults:
         target = _name(fault.processes, fault.site, outage)
         clause = _ACTIONS.get(fault.action, _OTHER_FAULT).fill(actor, target, fault.action)
         if fault.at_ms < outage.at_ms - _EARLIER_MS:
-            if fault.processes and not fault.site and lost.issuperset(fault.processes):
-                continue  # the fault of its whole site includes it
+            if _is_overtaken(fault, outage):
+                continue
             earlier = BilingualText("{} (earlier, at {})", "{}（これより前の {}）")
             clause = earlier.fill(clause, format_time(fault.at_ms))
         yield clause
@@ -288,6 +287,14 @@ def _list_causes(
         is_told = stopped >= set(part.nodes) and bool(outage.faults)
         if not is_told and (outage.faults or not outage.transfer or part.detail):
             yield describe_failed_part(part, _name(part.nodes, part.site, outage))
+
+
+def _is_overtaken(fault: RecordedFault, outage: ClusterOutage) -> bool:
+    """Whether the whole site of a fault's nodes was stopped later, which says all that matters."""
+    later = (each for each in outage.faults if each.at_ms > fault.at_ms and each.site)
+    sites = {each.site for each in later if each.action in ("kill", "stop")}
+    lost = {name for part in outage.failed if part.site in sites for name in part.nodes}
+    return bool(fault.processes) and lost.issuperset(fault.processes)
 
 
 def describe_cause(
