@@ -145,6 +145,8 @@ def _acquirer_errors(topology: Topology) -> Iterator[str]:
                 f"simulated of {each.name}: expected false with [[hosts]]: Kessai runs test "
                 "acquirers only in a local cluster"
             )
+        if not each.address:
+            continue  # `_address_errors` names it
         host, port = split_address(each.address)
         is_local = not is_host_name(host) and (
             is_loopback(host) or ipaddress.ip_address(host) in NAMESPACES
