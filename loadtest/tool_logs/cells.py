@@ -1,7 +1,7 @@
 """What the log and the export have in common: ids, types, times and a last line that may be cut."""
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, tzinfo
 from functools import lru_cache
@@ -112,7 +112,7 @@ class TimeColumn:
         return moment.replace(tzinfo=None) if is_assumed else moment
 
 
-def list_whole_sources(path: Path, remedy: str) -> list[Source]:
+def list_whole_sources(path: Path, remedy: str) -> Sequence[Source]:
     """Return the ways to read a table. Raises `InputError` if its last line has no line end.
 
     Every tool ends its lines. A file that was cut off could pass, although its lost part had a
