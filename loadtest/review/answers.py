@@ -404,11 +404,6 @@ def judge_peak(peak: Review, old: str) -> list[str]:
         comparison.compare_failure(scenarios.LEADER, "the leader crashes"),
         comparison.compare_failure(scenarios.SITE, "the active site is lost", in_full=True),
     ]
-    waits = [
-        e.longest_wait_ms.greatest for e in comparison.new.failures.values() if e.longest_wait_ms
-    ]
-    if waits:
-        sentences.append(f"In the new design, the longest wait was {max(waits) / 1000:,.2f} s.")
     return _join([load], sentences)
 
 

@@ -80,6 +80,7 @@ def _format_answers(findings: Findings, releases: Sequence[str]) -> list[str]:
     """Format the page's conclusion, and then its answers and its chart under their headings."""
     review = findings.review
     notes = words.paragraph(tables.failures(review).notes).en
+    compared = tuple(filter(None, (findings.decision.old_system, review.design)))
     rest = [
         *_describe_runtimes(releases),
         "## What was compared",
@@ -110,10 +111,16 @@ def _format_answers(findings: Findings, releases: Sequence[str]) -> list[str]:
         _NOT_COVERED,
         "## Downtime by failure",
         f"![Median downtime of the old and the new design in each failure]({CHART_NAME})",
+        _format_downtimes(replace(review, columns=compared)),
         notes,
     ]
     summary = _separate(answers.summarise_renewal(findings))
     return [*summary, *markdown.conditions(review), *_separate(rest)]
+
+
+def _format_downtimes(review: Review) -> str:
+    """Format the table of downtimes and waits as one paragraph."""
+    return "\n".join(markdown.format_table(tables.downtimes_with_waits(review))).rstrip()
 
 
 def _describe_runtimes(releases: Sequence[str]) -> Iterator[str]:
@@ -165,11 +172,10 @@ def _format_supplement(
     lines = markdown.conditions(review, with_versions=with_versions)
     if name == "peak":
         lines = _separate(answers.judge_peak(review, main.decision.old_system)) + lines
-    else:
-        downtime = replace(tables.failures(review), corner=words.text("failures"), notes=())
-        for table in (downtime, tables.acquirers(review)):
-            if table.rows:
-                lines += markdown.format_table(table)
+    for table in (tables.downtimes_with_waits(review), tables.acquirers(review)):
+        if table.rows:
+            lines += markdown.format_table(table)
+    if name != "peak":
         lines += _separate(answers.list_losses(review))
     return [*lines, *_format_command(f"{plan.command()} --out {name}")]
 

@@ -85,6 +85,18 @@ def failures(review: Review) -> Table:
     return _by_failure(review, "failures", words.downtime, notes)
 
 
+def downtimes_with_waits(review: Review) -> Table:
+    """Build the table of each failure's median downtime, with its longest wait beside it."""
+
+    def format_both(outcome: Outcome) -> BilingualText:
+        if (wait := _format_longest_wait(outcome)) == _NO_FIGURE:
+            return words.downtime(outcome)
+        return BilingualText("{} / {} s", "{} / {} s").fill(words.downtime(outcome), wait)
+
+    table = _by_failure(review, "failures", format_both)
+    return dataclasses.replace(table, corner=text("downtime_and_wait"))
+
+
 def failure_cell(
     review: Review, system: System, name: str, format_outcome: _Format = words.downtime
 ) -> Cell:
