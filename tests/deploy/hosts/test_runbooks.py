@@ -362,6 +362,7 @@ def test_forced_failover_runbook_promotes_the_standby_and_rejoins_the_old_site(b
     lab.halt(*SITE_A)
     lab.on("osaka-3", "systemctl start kessai-node@b1 kessai-node@b2 kessai-node@b3")
     lab.await_status(lambda status: all(node_values(status, "node")[3:]))
+    book.inline("kessai site resume", typed="a\n")
     book.run(1, typed="b\na\n")
     assert "NOT PROVEN" in book.run(2, status=1)
     book.run(3)
@@ -376,7 +377,7 @@ def test_backup_runbook_backs_up_verifies_and_restores_a_payment(book, lab):
     key = lab.json("pay", "--deadline", "120")["key"]
     book.run(1)
     book.run(2)
-    assert "all 6 agree" in book.run(3)
+    assert "all 6 agree" in book.run(3, typed="staging\n")
     lab.kessai("inquire", key)
 
 
