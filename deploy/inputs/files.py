@@ -54,10 +54,11 @@ def checking_toml(path: Path) -> Iterator[dict[str, Any]]:
 
 def _with_line(problem: ValueError, text: str) -> ValueError:
     """Prefix an error about a key with the line of `text` that defines the key, if one does."""
-    line = (
-        toml_text.find_line(text, problem.key) if isinstance(problem, schema.InvalidKeyError) else 0
-    )
-    return InputError(f"line {line}: {problem}" if line else str(problem))
+    if isinstance(problem, schema.InvalidKeyError) and (
+        line := toml_text.find_line(text, problem.key)
+    ):
+        return InputError(f"line {line}: {problem}")
+    return InputError(str(problem))  # a new error, because the caller raises it from `problem`
 
 
 def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:

@@ -5,13 +5,13 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 
 from rich.console import Console
 from rich.text import Text
 
+from coordinator.runtime.clocks import wall_ms
 from coordinator.runtime.installation import doc_path
 from deploy.bilingual import BilingualText, same
 from deploy.cli.language import tr
@@ -74,7 +74,7 @@ class TraineeScreen:
         self._console.print(Text(f"\n{tr(*word('exercise_over'))}"), soft_wrap=True)
 
     def _print_timed(self, text: BilingualText, style: str = "") -> None:
-        line = f"{format_jst(time.time() * 1000, '%H:%M:%S JST')}  {tr(*text)}"
+        line = f"{format_jst(wall_ms(), '%H:%M:%S JST')}  {tr(*text)}"
         self._console.print(Text(line, style), soft_wrap=True)
 
 

@@ -1,12 +1,12 @@
 """Withholds a drill's steps, messages and evidence from a trainee until the drill ends."""
 
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from coordinator.runtime.clocks import wall_ms
 from deploy.japan_time import format_jst
 from loadtest.drills.runner import RunOptions
 from loadtest.runs.progress import CurrentStep, ProgressReporter
@@ -27,7 +27,7 @@ def withhold(
 
     def keep(message: str) -> None:
         """Buffer a timestamped drill message until the drill ends, instead of showing it."""
-        messages.append(f"{format_jst(time.time() * 1000, '%H:%M:%S JST')} {message}")
+        messages.append(f"{format_jst(wall_ms(), '%H:%M:%S JST')} {message}")
 
     options.evidence.mkdir(parents=True, exist_ok=True)
     hidden = Path(tempfile.mkdtemp(prefix=".blind-", dir=options.evidence))
