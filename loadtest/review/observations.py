@@ -180,7 +180,7 @@ class Run(msgspec.Struct, frozen=True):
     directory. `problem` says why scenarios are missing. `violations` lists the failed checkers, and
     `failed_checks` the step checks that would fail a drill. `busy_share` is the largest share
     of the processors that other programs used before, during or after the run. Older results lack
-    it, `date` and `version`. `limited_by` is what left the drill without a verdict, if a limit did.
+    it, `date` and `version`. `limited_by` is the limit that cost a verdict or a result, if one did.
     `settled` is the number of preloaded payments. The steady scenario runs at `latency_rate`.
     In a run that `waits`, the operator waited for the repair instead of forcing a failover.
     """

@@ -20,6 +20,7 @@ from loadtest.evidence.events import Stopped, sentence
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
+from loadtest.review.delayed import find_delayed
 from loadtest.review.observations import Run, failed_checks, observe, violations
 from loadtest.review.plan import Job
 from loadtest.review.scenarios import CAPACITY, STEADY, drill_of
@@ -179,18 +180,22 @@ def _complete_run(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> 
             violations=violations(evidence),
             failed_checks=failed_checks(evidence),
         )
-        observations = observe(evidence, job.batch)
+        found = observe(evidence, job.batch)
+        delayed = find_delayed(evidence, job.batch, found)
     except Exception as problem:  # whatever went wrong, the other clusters can still run
         return replace(run, problem=f"{type(problem).__name__}: {problem}")
     course = verdict.course
+    observations = {name: each for name, each in found.items() if name not in delayed}
     missing = ", ".join(each.name for each in job.batch if each.name not in observations)
     reasons = (
         missing and f"no result for {missing}",
+        "the test machine's delay explains a missed time limit" if delayed else "",
         course.unplayed or (missing and verdict.reason),
     )
     return replace(
         run,
         observations=observations,
+        limited_by=next(iter(delayed.values()), run.limited_by),
         # Not the rate in `fit`, which for a capacity test is the one between its peaks.
         actual_rate=run.planned_rate if course.fit else 0.0,
         problem="; ".join(filter(None, reasons)),
