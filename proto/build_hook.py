@@ -22,8 +22,8 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 SOURCES: Final = Path(__file__).resolve().parent
 PACKAGE: Final = "kessai_wire"
-OLDEST_GRPCIO: Final = "1.84"
-"""The lower bound in proto/pyproject.toml, on which a soak test calls the service stubs."""
+OLDEST_GRPCIO: Final = "1.84.0"
+"""The lower bound in proto/pyproject.toml. The stubs' check needs all three parts."""
 
 _GRPCIO_CHECK: Final = re.compile(r"^(GRPC_GENERATED_VERSION = ).*$", re.MULTILINE)
 _MESSAGE_MODULE: Final = '''\

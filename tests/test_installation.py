@@ -10,6 +10,7 @@ import warnings
 import zipfile
 
 import pytest
+from grpc._utilities import first_version_is_lower
 
 import kessai
 import kessai_client
@@ -95,8 +96,11 @@ def test_full_distribution_covers_the_clients_dependencies():
 
 
 def test_service_stubs_accept_the_declared_oldest_grpcio():
-    pin = f"grpcio=={settlement_pb2_grpc.GRPC_GENERATED_VERSION}"
-    assert pin in lower_bounds(PROJECT / "proto")
+    (pin,) = (each for each in lower_bounds(PROJECT / "proto") if each.startswith("grpcio=="))
+    major, minor = map(int, pin.removeprefix("grpcio==").split(".")[:2])
+    required = settlement_pb2_grpc.GRPC_GENERATED_VERSION
+    assert not first_version_is_lower(f"{major}.{minor}.0", required)  # what the stubs call
+    assert first_version_is_lower(f"{major}.{minor - 1}.0", required)
 
 
 @pytest.mark.soak(ci=True)
