@@ -67,8 +67,9 @@ def test_doing_nothing_passes_only_the_false_alarm(checkout, name):
         (hidden,) = checkout.root.glob(".kessai/evidence/.blind-*/*")
         assert exercise.end(None) == (0 if name == "false-alarm" else 1)
     assert re.fullmatch(
-        r"Preparing the exercise.*\n(.*etcd.*\n)*\n\S+  PAGE  KessaiDown: No node of exercise "
-        r"accepts payments\n\nYou are on call.*\n.*\n.*\nThe runbooks .*\nThe exercise ends .*\n",
+        r"Preparing the exercise.*\n(.*etcd.*\n)*\n\S+ JST  PAGE  KessaiDown: No node of "
+        r"exercise accepts payments\n\nYou are on call.*\n.*\n.*\nThe runbooks .*\n"
+        r"The exercise ends .*\n",
         screen,
     )
     disks = [f"{site}{number}.disk" for site in "ab" for number in "123"]
