@@ -86,7 +86,8 @@ def warn_of_lasting_errors(
             end.add(record)
             if record.sent_ms >= stopped_ms - _END_MS / 2:
                 very_end.add(record)
-    if not (very_end.struck and end.is_worse_than(before)):
+    # Lasting errors would put half of them here. After an outage, only a stray one falls here.
+    if very_end.struck < end.struck / 4 or not end.is_worse_than(before):
         return ()
     after = last.name if last.is_operation else f"the repair of {last.name}"
     now, then = (f"{round(100 * each.errors / each.attempts, 1):g}%" for each in (end, before))

@@ -21,6 +21,7 @@ HANG_S = 1200  # a rollback whose list lags by a minute takes ten minutes, nearl
     [
         (1, 5),
         pytest.param(5, 82, marks=pytest.mark.soak(ci=True)),  # every flaw once
+        pytest.param(172, 173, marks=pytest.mark.soak(ci=True)),  # a stray error after an outage
         pytest.param(488, 489, marks=pytest.mark.soak(ci=True)),  # one of two sales at once fails
         pytest.param(82, 500, marks=pytest.mark.soak),
     ],
