@@ -97,8 +97,9 @@ def test_full_distribution_covers_the_clients_dependencies():
 
 def test_service_stubs_accept_the_declared_oldest_grpcio():
     (pin,) = (each for each in lower_bounds(PROJECT / "proto") if each.startswith("grpcio=="))
-    major, minor = map(int, pin.removeprefix("grpcio==").split(".")[:2])
+    major, minor = map(int, pin.removeprefix("grpcio==").split("."))
     required = settlement_pb2_grpc.GRPC_GENERATED_VERSION
+    assert required == f"{major}.{minor}.0"
     assert not first_version_is_lower(f"{major}.{minor}.0", required)  # what the stubs call
     assert first_version_is_lower(f"{major}.{minor - 1}.0", required)
 

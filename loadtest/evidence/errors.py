@@ -86,7 +86,7 @@ def warn_of_lasting_errors(
             end.add(record)
             if record.sent_ms >= stopped_ms - _END_MS / 2:
                 very_end.add(record)
-    # Lasting errors would put half of them here. After an outage, only a stray one falls here.
+    # Half of any lasting errors fall in the last period, but only stray ones follow an outage.
     if very_end.struck < end.struck / 4 or not end.is_worse_than(before):
         return ()
     after = last.name if last.is_operation else f"the repair of {last.name}"
